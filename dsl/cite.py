@@ -85,7 +85,7 @@ def _cite_replicas(replicas: Replicas) -> Iterator[str]:
     yield from _cite_term(replicas.redundancy, "redundancy")
     # Some published algorithms are a combination of terms rather than a single term.
     for segment in list_segments(replicas, *CLAUSES):
-        centralization, rule, codec = (phase.term for phase in segment.phases)
+        centralization, rule, codec = (phase.term for phase in segment.phases.values())
         if isinstance(centralization, AllReduce) and isinstance(rule, Synchronous):
             yield DATA_PARALLEL_PAPER
         is_averaged = isinstance(rule, Local) and isinstance(rule.outer, Average)

@@ -65,7 +65,7 @@ from diamond.compiler.parallelism.layers.remat import make_checkpoint_policy
 from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
-from diamond.dsl.legality.models import get_layer_name
+from diamond.dsl.legality.layers import get_layer_name
 
 Leaves = list[jax.Array]
 Tree = Any

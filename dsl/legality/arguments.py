@@ -83,24 +83,24 @@ def _check_term(term: object, path: SchemePath) -> Iterator[Finding]:
             )
 
 
-def _check_local(term: Local, path: SchemePath) -> Iterator[Finding]:
+def _check_local(rule: Local, path: SchemePath) -> Iterator[Finding]:
     """Yields the argument conflicts of a local SGD rule.
 
-    The rule is *streaming* if it syncs the model in staggered `fragments`, applies the
-    mean after a `delay`, or only partially `merge`s it into each replica.
+    The rule is *streaming* if it exchanges the model in staggered `fragments`, applies
+    the mean after a `delay`, or only partially `merge`s it into each replica.
     """
-    every, fragments = term.every, term.fragments
+    every, num_fragments = rule.every, rule.fragments
     period_label = ((*path, "every"), f"one exchange every {every} steps")
-    if term.correction is not None and is_streaming(term):
+    if rule.correction is not None and is_streaming(rule):
         yield Finding(
             "D058",
-            f"`correction = {term_name(term.correction)}` cannot be combined with "
+            f"`correction = {term_name(rule.correction)}` cannot be combined with "
             "`fragments`, `delay` or `merge`, under which replicas are never equal",
             (*path, "correction"),
             expected="no `correction`",
             help="remove it, or remove `fragments`, `delay` and `merge`",
         )
-    if term.progress == "keep" and not term.delay:
+    if rule.progress == "keep" and not rule.delay:
         yield Finding(
             "D058",
             "`progress = keep` needs `delay`: it only affects the steps between "
@@ -109,40 +109,40 @@ def _check_local(term: Local, path: SchemePath) -> Iterator[Finding]:
             expected="a `delay` of 1 step or more",
             help="add `delay`, or remove `progress`",
         )
-    if every % fragments:
+    if every % num_fragments:
         yield Finding(
             "D058",
-            f"`fragments = {fragments}` does not divide `every = {every}`, so the "
+            f"`fragments = {num_fragments}` does not divide `every = {every}`, so the "
             "fragments cannot be exchanged at equal intervals",
             (*path, "fragments"),
-            expected=f"`every` {suggest_multiple(every, fragments)}",
+            expected=f"`every` {suggest_multiple(every, num_fragments)}",
             help="change either setting",
             labels=(period_label,),
         )
-    elif term.delay > max_delay(term):
+    elif rule.delay > compute_max_delay(rule):
         # The limit assumes evenly spaced fragments, so it is only checked in that case.
-        when = "by the time" if fragments > 1 else "before"
+        deadline = "by the time" if num_fragments > 1 else "before"
         yield Finding(
             "D058",
-            f"`delay = {term.delay}` is too long for exchanges every "
-            f"{every // fragments} steps: each mean must arrive {when} the next one is "
-            "sent",
+            f"`delay = {rule.delay}` is too long for exchanges every "
+            f"{every // num_fragments} steps: each mean must arrive {deadline} the "
+            f"next one is sent",
             (*path, "delay"),
-            expected=f"at most {max_delay(term)}",
+            expected=f"at most {compute_max_delay(rule)}",
             help="lower `delay`, or raise `every`",
             labels=(period_label,),
         )
 
 
-def max_delay(term: Local) -> int:
+def compute_max_delay(rule: Local) -> int:
     """Returns the largest legal `delay`, in steps, given `every` and `fragments`.
 
     With several fragments, one mean may arrive in the step that sends the next
     fragment. A single fragment must be merged strictly before it is sent again.
 
     Example:
-        >>> max_delay(Local(8)), max_delay(Local(8, fragments=2))
+        >>> compute_max_delay(Local(8)), compute_max_delay(Local(8, fragments=2))
         (7, 4)
     """
-    interval = term.every // term.fragments
-    return interval if term.fragments > 1 else interval - 1
+    interval = rule.every // rule.fragments
+    return interval if rule.fragments > 1 else interval - 1

@@ -14,7 +14,8 @@ from typing import NamedTuple
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.timeline import (
-    SYNC_CLAUSES,
+    MODE_CLAUSES,
+    get_axis_size,
     iter_nested_segments,
     iter_phases,
     iter_segments,
@@ -30,7 +31,6 @@ from diamond.dsl.vocabulary.traits import (
     MAJORITY_RULES,
     SERVER_RULES,
     Terms,
-    exchanges_gradients,
     is_power_of_two,
 )
 
@@ -64,10 +64,10 @@ class Restriction(NamedTuple):
 
 
 def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects consistency rules, or arguments of `local`, that a topology lacks."""
-    for segment in iter_segments(scheme, *SYNC_CLAUSES):
-        topology, rule = segment.phases
-        restriction = _find_supported_rules(topology.term)
+    """Rejects consistency rules that the topology of their axis does not support."""
+    for segment in iter_segments(scheme, *MODE_CLAUSES):
+        topology, rule = segment.topology, segment.rule
+        restriction = _find_rule_restriction(topology.term)
         if isinstance(rule.term, Auto) or restriction is None:
             continue
         path = (*topology.path, *restriction.subpath)
@@ -84,22 +84,29 @@ def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
                 help=f"change either setting: `allreduce` supports `{rule_name}`",
                 labels=((path, f"`{restriction.setting}` here"),),
             )
-        elif isinstance(topology.term, Gossip) and isinstance(rule.term, Local):
-            for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
-                if getattr(rule.term, argument) != value:
-                    yield Finding(
-                        "D054",
-                        f"`{argument}` of `local` over `{rule.axis}` cannot be "
-                        "combined with `gossip`: it needs the mean of all replicas, "
-                        "which gossip does not compute",
-                        (*rule.path, argument),
-                        expected=f"no `{argument}`",
-                        help="remove it, or use `allreduce`",
-                        labels=((path, "`gossip` here"),),
-                    )
 
 
-def _find_supported_rules(topology: object) -> Restriction | None:
+def check_local_under_gossip(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects arguments of `local` that need the mean of all replicas."""
+    for segment in iter_segments(scheme, *MODE_CLAUSES):
+        topology, rule = segment.topology, segment.rule
+        if not (isinstance(topology.term, Gossip) and isinstance(rule.term, Local)):
+            continue
+        for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
+            if getattr(rule.term, argument) != value:
+                yield Finding(
+                    "D054",
+                    f"`{argument}` of `local` over `{rule.axis}` cannot be "
+                    "combined with `gossip`: it needs the mean of all replicas, "
+                    "which gossip does not compute",
+                    (*rule.path, argument),
+                    expected=f"no `{argument}`",
+                    help="remove it, or use `allreduce`",
+                    labels=((topology.path, "`gossip` here"),),
+                )
+
+
+def _find_rule_restriction(topology: object) -> Restriction | None:
     """Returns a topology's restriction on rules, or None if it accepts them all."""
     match topology:
         case ParameterServer():
@@ -136,13 +143,14 @@ PAIRING_REASONS = {
 
 def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
     """Requires an even axis size for `pairs`, and a power of two for other pairings."""
-    sizes = {axis.name: axis.size for axis in scheme.mesh}
     for phase, term in iter_phases(scheme, AllReduce, Gossip):
-        size = sizes[phase.axis]
-        for (name, value), reason in PAIRING_REASONS.items():
-            # A power of two suits every pairing. That includes 1, because a lone member
-            # needs no partner.
-            if getattr(term, name, None) != value or is_power_of_two(size):
+        size = get_axis_size(scheme, phase.axis)
+        # A power of two suits every pairing. That includes 1, because a lone member
+        # needs no partner.
+        if is_power_of_two(size):
+            continue
+        for (argument, value), reason in PAIRING_REASONS.items():
+            if getattr(term, argument, None) != value:
                 continue
             if value != "pairs":
                 expected = f"a power of two, such as {2 ** size.bit_length()} members"
@@ -152,34 +160,39 @@ def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
                 continue
             yield Finding(
                 "D057",
-                f"`{name} = {value}` over `{phase.axis}` does not support {size} "
+                f"`{argument} = {value}` over `{phase.axis}` does not support {size} "
                 f"members: {reason}",
-                (*phase.path, name),
+                (*phase.path, argument),
                 expected=expected,
-                help=f"change the size of `{phase.axis}`, or use another `{name}`",
+                help=f"change the size of `{phase.axis}`, or use another `{argument}`",
                 labels=((("mesh", phase.axis), f"{size} members"),),
             )
 
 
 def check_server_counts(scheme: Scheme) -> Iterator[Finding]:
     """Checks a parameter server's `shards` and `backup` against the axis size."""
-    sizes = {axis.name: axis.size for axis in scheme.mesh}
     for phase, server in iter_phases(scheme, ParameterServer):
-        size = sizes[phase.axis]
-        for name, count, limit, reason in (
-            ("shards", server.shards or 1, size, "a member owns at most one shard"),
-            ("backup", server.backup, size - 1, "at least one member must be on time"),
-        ):
-            if count > limit:
-                yield Finding(
-                    "D057",
-                    f"`{name} = {count}` is too large for the {size} members over "
-                    f"`{phase.axis}`",
-                    (*phase.path, name),
-                    expected=f"at most {limit}",
-                    help=reason,
-                    labels=((("mesh", phase.axis), f"{size} members"),),
-                )
+        size = get_axis_size(scheme, phase.axis)
+        problem = f"is too large for the {size} members over `{phase.axis}`"
+        labels = ((("mesh", phase.axis), f"{size} members"),)
+        if server.shards is not None and server.shards > size:
+            yield Finding(
+                "D057",
+                f"`shards = {server.shards}` {problem}",
+                (*phase.path, "shards"),
+                expected=f"at most {size}",
+                help="a member owns at most one shard",
+                labels=labels,
+            )
+        if server.backup >= size:
+            yield Finding(
+                "D057",
+                f"`backup = {server.backup}` {problem}",
+                (*phase.path, "backup"),
+                expected=f"at most {size - 1}",
+                help="at least one member must be on time",
+                labels=labels,
+            )
 
 
 def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
@@ -188,10 +201,11 @@ def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
     Gradients are reduced from the innermost axis outwards, and the server consumes them
     in its optimizer update before an outer axis could average them.
     """
-    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
-        server, _ = inner.phases
-        has_server = isinstance(server.term, ParameterServer)
-        if has_server and exchanges_gradients(*outer.terms):
+    for outer, inner in iter_nested_segments(scheme):
+        if (
+            isinstance(inner.topology.term, ParameterServer)
+            and outer.exchanges_gradients
+        ):
             yield Finding(
                 "D081",
                 f"`{outer.axis}` exchanges gradients, but the inner axis "
@@ -201,5 +215,5 @@ def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"`{outer.axis}` to exchange parameters, as `local` does",
                 help="swap the two axes in `mesh`, or use `allreduce` on the inner "
                 "axis",
-                labels=((server.path, f"`{server.axis}` has a server here"),),
+                labels=((inner.topology.path, f"`{inner.axis}` has a server here"),),
             )

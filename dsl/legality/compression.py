@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.centralization import Restriction
 from diamond.dsl.legality.finding import Finding, warn_no_effect
-from diamond.dsl.legality.timeline import iter_segments, iter_zero_codecs
+from diamond.dsl.legality.timeline import ClausePhase, iter_segments, iter_zero_codecs
 from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.compression import (
@@ -51,48 +51,60 @@ FEEDBACK_IS_REDUNDANT = "parameters are sent, and the sender still has the exact
 def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
     """Rejects codecs, or error feedback, that the axis's topology cannot reduce."""
     for segment in iter_segments(scheme, "centralization", "compression"):
-        topology, codec = segment.phases
+        topology, codec = segment.topology, segment.codec
         if isinstance(codec.term, Auto):
             continue
-        name = term_name(codec.term)
-        has_feedback = getattr(codec.term, "feedback", False)
-        restriction = _find_supported_codecs(topology.term, codec.term)
+        restriction = _find_codec_restriction(topology.term, codec.term)
         if restriction and not isinstance(codec.term, restriction.allowed):
-            expected = join_words(
-                row.name for row in COMPRESSION if row.term in restriction.allowed
-            )
-            path = (*topology.path, *restriction.subpath)
-            advice = "change either setting"
-            if _is_majority_vote(topology.term):
-                expected = "`compression = sign(feedback = false)`"
-            if isinstance(topology.term, Gossip):
-                advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
-            yield Finding(
-                "D055",
-                f"`{name}` over `{codec.axis}` cannot be combined with "
-                f"`{restriction.setting}`: {restriction.reason}",
-                codec.path,
-                expected=expected,
-                help=f"{advice}: plain `allreduce` supports `{name}`",
-                labels=((path, f"`{restriction.setting}` here"),),
-            )
-        elif has_feedback and _forbids_feedback(topology.term):
-            setting, reason = (
-                "reduce = majority",
-                "the error of a vote has no magnitude",
-            )
-            if isinstance(topology.term, Gossip):
-                setting = "gossip"
-                reason = FEEDBACK_IS_REDUNDANT
-            yield Finding(
-                "D084",
-                f"`{name}` over `{codec.axis}` cannot use error feedback with "
-                f"`{setting}`: {reason}",
-                (*codec.path, "feedback"),
-                expected="`feedback = false`",
-                help=f"write `{name}(feedback = false)`",
-                labels=((topology.path, f"`{setting}` here"),),
-            )
+            yield _report_unsupported_codec(topology, codec, restriction)
+        elif get_feedback(codec.term) and _forbids_feedback(topology.term):
+            yield _report_forbidden_feedback(topology, codec)
+
+
+def _report_unsupported_codec(
+    topology: ClausePhase, codec: ClausePhase, restriction: Restriction
+) -> Finding:
+    name = term_name(codec.term)
+    expected = join_words(
+        row.name for row in COMPRESSION if row.term in restriction.allowed
+    )
+    advice = "change either setting"
+    if _is_majority_vote(topology.term):
+        expected = "`compression = sign(feedback = false)`"
+    if isinstance(topology.term, Gossip):
+        advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
+    setting_path = (*topology.path, *restriction.subpath)
+    return Finding(
+        "D055",
+        f"`{name}` over `{codec.axis}` cannot be combined with "
+        f"`{restriction.setting}`: {restriction.reason}",
+        codec.path,
+        expected=expected,
+        help=f"{advice}: plain `allreduce` supports `{name}`",
+        labels=((setting_path, f"`{restriction.setting}` here"),),
+    )
+
+
+def _report_forbidden_feedback(topology: ClausePhase, codec: ClausePhase) -> Finding:
+    name = term_name(codec.term)
+    if isinstance(topology.term, Gossip):
+        setting, reason = "gossip", FEEDBACK_IS_REDUNDANT
+    else:
+        setting, reason = "reduce = majority", "the error of a vote has no magnitude"
+    return Finding(
+        "D084",
+        f"`{name}` over `{codec.axis}` cannot use error feedback with "
+        f"`{setting}`: {reason}",
+        (*codec.path, "feedback"),
+        expected="`feedback = false`",
+        help=f"write `{name}(feedback = false)`",
+        labels=((topology.path, f"`{setting}` here"),),
+    )
+
+
+def get_feedback(codec: object) -> bool | None:
+    """Returns the `feedback` argument of a codec, or None if the codec takes none."""
+    return getattr(codec, "feedback", None)
 
 
 def _forbids_feedback(topology: object) -> bool:
@@ -104,7 +116,7 @@ def _is_majority_vote(topology: object) -> bool:
     return isinstance(topology, AllReduce) and topology.reduce == "majority"
 
 
-def _find_supported_codecs(topology: object, codec: object) -> Restriction | None:
+def _find_codec_restriction(topology: object, codec: object) -> Restriction | None:
     """Returns a topology's restriction on codecs, or None if it accepts them all.
 
     `codec` only selects the wording of the explanation.
@@ -142,7 +154,7 @@ def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
     1-bit Adam is stricter still and requires fully synchronous training.
     """
     for segment in iter_segments(scheme, "consistency", "compression"):
-        rule, codec = segment.phases
+        rule, codec = segment.rule, segment.codec
         if isinstance(rule.term, Auto):
             continue
         if isinstance(codec.term, OneBit) and not isinstance(rule.term, Synchronous):
@@ -175,11 +187,11 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
     `randomk` is exempt because it is unbiased without feedback. Gossip and majority
     votes are exempt because they require feedback to be off.
     """
-    codecs = []
-    for segment in iter_segments(scheme, "centralization", "compression"):
-        topology, codec = segment.phases
-        if not _forbids_feedback(topology.term):
-            codecs.append(codec)
+    codecs = [
+        segment.codec
+        for segment in iter_segments(scheme, "centralization", "compression")
+        if not _forbids_feedback(segment.topology.term)
+    ]
     codecs += [
         codec
         for _, codec in iter_zero_codecs(scheme)
@@ -189,8 +201,7 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
         # The vocabulary marks a codec as biased by defaulting `feedback` to true.
         field = find_field(type(codec.term), "feedback")
         is_biased = field is not None and field.default is True
-        has_feedback = getattr(codec.term, "feedback", True)
-        if has_feedback or not is_biased or isinstance(codec.term, RandomK):
+        if get_feedback(codec.term) or not is_biased or isinstance(codec.term, RandomK):
             continue
         yield Finding(
             "D061",
@@ -257,17 +268,19 @@ def check_unused_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_zero_codec_coverage(scheme: Scheme, num_encoded: int) -> Iterator[Finding]:
+def check_zero_codec_coverage(
+    scheme: Scheme, num_encoded_tensors: int
+) -> Iterator[Finding]:
     """Rejects a ZeRO codec that would compress no tensor of the model.
 
     The compiler calls this check once the parameter shapes are known.
 
     Args:
         scheme: Scheme whose `zero` strategy may have a codec.
-        num_encoded: Number of tensors that are neither excluded nor too small.
+        num_encoded_tensors: Number of tensors that are neither excluded nor too small.
     """
     for axis, codec in iter_zero_codecs(scheme):
-        if num_encoded == 0 and axis.size > 1:
+        if num_encoded_tensors == 0 and axis.size > 1:
             name = term_name(codec.term)
             yield Finding(
                 "D122",

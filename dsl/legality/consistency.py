@@ -1,6 +1,6 @@
-"""Legality rules for synchronization periods.
+"""Legality rules for exchange periods.
 
-The `consistency` clause of a mesh axis selects its synchronization rule. With
+The `consistency` clause of a mesh axis selects when its replicas exchange. With
 `local(every = H)`, replicas train independently and average their parameters every H
 steps. These checks ensure that the periods line up with nested axes, with the *phases*
 of a schedule, and with the end of the run.
@@ -18,7 +18,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import (
-    SYNC_CLAUSES,
+    MODE_CLAUSES,
     Segment,
     iter_nested_segments,
     iter_phases,
@@ -27,92 +27,89 @@ from diamond.dsl.legality.timeline import (
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.traits import get_exchange_period, is_streaming
+from diamond.dsl.vocabulary.traits import is_streaming
 
 
 def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
-    """Requires every parameter sync of an outer axis to coincide with inner syncs.
+    """Requires each parameter exchange of an outer axis to coincide with inner ones.
 
     At any other step the inner replicas differ, and each would get a different result
-    from the outer sync.
+    from the outer exchange.
     """
-    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
-        period = get_exchange_period(*outer.terms)
-        inner_period = get_exchange_period(*inner.terms)
-        # An axis that exchanges gradients has no parameter sync period.
-        if period is None or inner_period is None:
+    for outer, inner in iter_nested_segments(scheme):
+        # An axis that exchanges gradients has no period.
+        if outer.period is None or inner.period is None:
             continue
         # Periods count from the start of each rule, so the periods must divide and the
         # start steps must also be aligned.
-        outer_start, inner_start = outer.rule.start, inner.rule.start
-        if period % inner_period:
-            outer_text, outer_path = _describe_period(outer, period)
-            inner_text, inner_path = _describe_period(inner, inner_period)
-            advice = f"replicas over `{inner.axis}` must be equal whenever "
-            advice += f"`{outer.axis}` exchanges"
-            if not hasattr(outer.rule.term, "every"):
-                rule = f"local(every = {inner_period})"
+        start_distance = abs(outer.rule.start - inner.rule.start)
+        if outer.period % inner.period:
+            outer_text, outer_path = _describe_period(outer)
+            inner_text, inner_path = _describe_period(inner)
+            advice = (
+                f"replicas over `{inner.axis}` must be equal whenever `{outer.axis}` "
+                "exchanges"
+            )
+            if outer.every is None:
+                rule = f"local(every = {inner.period})"
                 advice += f": write `consistency = {rule}` over `{outer.axis}`"
             yield Finding(
                 "D046",
                 f"{outer_text} is not a multiple of {inner_text}, the inner axis",
                 outer_path,
-                expected=suggest_multiple(period, inner_period),
+                expected=suggest_multiple(outer.period, inner.period),
                 help=advice,
                 labels=((inner_path, "the inner period"),),
             )
-        elif (outer_start - inner_start) % inner_period:
-            distances = format_near_multiples(
-                abs(outer_start - inner_start), inner_period
-            )
+        elif start_distance % inner.period:
             yield Finding(
                 "D047",
-                f"`{outer.mode}` over `{outer.axis}` starts at step {outer_start}, and "
-                f"`{inner.mode}` over the inner axis `{inner.axis}` at step "
-                f"{inner_start}, with exchanges every {inner_period} steps: the two "
-                "never exchange at the same step",
+                f"`{outer.mode}` over `{outer.axis}` starts at step "
+                f"{outer.rule.start}, and `{inner.mode}` over the inner axis "
+                f"`{inner.axis}` at step {inner.rule.start}, with exchanges every "
+                f"{inner.period} steps: the two never exchange at the same step",
                 outer.mode_path,
-                expected=f"start steps that differ by a multiple of {inner_period} "
-                f"steps, such as {distances}",
+                expected=f"start steps that differ by a multiple of {inner.period} "
+                f"steps, such as {format_near_multiples(start_distance, inner.period)}",
                 help="change the length of an earlier phase on either axis",
                 labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
             )
 
 
-def _describe_period(segment: Segment, period: int) -> tuple[str, SchemePath]:
-    """Returns a description of an axis's sync period and the path that sets it.
+def _describe_period(segment: Segment) -> tuple[str, SchemePath]:
+    """Returns a description of an axis's period and the path that sets it.
 
     If the rule has no `every`, the period comes from gossip, which mixes at every step.
     """
-    rule = segment.rule
-    if hasattr(rule.term, "every"):
-        return f"`every = {period}` over `{segment.axis}`", (*rule.path, "every")
-    return f"`gossip` at every step over `{segment.axis}`", segment.mode_path
+    if segment.every is None:
+        return f"`gossip` at every step over `{segment.axis}`", segment.mode_path
+    path = (*segment.rule.path, "every")
+    return f"`every = {segment.every}` over `{segment.axis}`", path
 
 
 def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
     """Rejects averaging an optimizer state that an inner axis has just reset."""
-    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
-        outer_state = getattr(outer.rule.term, "state", None)
-        inner_state = getattr(inner.rule.term, "state", None)
-        if outer_state == "average" and inner_state == "reset":
-            yield Finding(
-                "D089",
-                f"`state = average` over `{outer.axis}` has nothing to average: the "
-                f"inner axis `{inner.axis}` resets the optimizer's state before each "
-                "of its exchanges",
-                (*outer.rule.path, "state"),
-                expected="`state = keep`, or `state = average` over both axes",
-                help=f"change `state` over `{outer.axis}` or over `{inner.axis}`",
-                labels=(((*inner.rule.path, "state"), "reset here"),),
-            )
+    for outer, inner in iter_nested_segments(scheme):
+        match outer.rule.term, inner.rule.term:
+            case Local(state="average"), Local(state="reset"):
+                yield Finding(
+                    "D089",
+                    f"`state = average` over `{outer.axis}` has nothing to average: "
+                    f"the inner axis `{inner.axis}` resets the optimizer's state "
+                    f"before each of its exchanges",
+                    (*outer.rule.path, "state"),
+                    expected="`state = keep`, or `state = average` over both axes",
+                    help=f"change `state` over `{outer.axis}` or over `{inner.axis}`",
+                    labels=(((*inner.rule.path, "state"), "reset here"),),
+                )
 
 
 def check_phase_ends(scheme: Scheme) -> Iterator[Finding]:
-    """Requires a `local` phase to end on a sync if another phase follows it."""
+    """Requires a `local` phase to end on an exchange if another phase follows."""
     for phase, rule in iter_phases(scheme, Local):
-        # The final, open-ended phase is covered by `check_run_end`.
-        length = 0 if phase.stop is None else phase.stop - phase.start
+        if phase.stop is None:  # The final phase is covered by `check_run_end`.
+            continue
+        length = phase.stop - phase.start
         if length % rule.every:
             yield Finding(
                 "D048",
@@ -126,54 +123,50 @@ def check_phase_ends(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_run_end(scheme: Scheme) -> Iterator[Finding]:
-    """Warns if the run ends before the first sync or between two syncs.
+    """Warns if the run ends before the first exchange or between two exchanges.
 
-    Fragmented and delayed syncs are handled by `streaming.check_last_fragments`.
+    Fragmented and delayed exchanges are handled by `streaming.check_last_fragments`.
     """
-    steps = scheme.train.steps
-    for segment in iter_segments(scheme, *SYNC_CLAUSES):
-        topology, phase = segment.phases
-        rule = phase.term
-        remaining = steps - phase.start
-        every = getattr(rule, "every", None)
-        if every is None or is_streaming(rule):
+    num_steps = scheme.train.steps
+    for segment in iter_segments(scheme, *MODE_CLAUSES):
+        topology, phase, every = segment.topology, segment.rule, segment.every
+        num_remaining = num_steps - phase.start
+        if every is None or is_streaming(phase.term):
             continue
-        if not segment.outlasts(steps) or remaining % every == 0:
+        if not segment.outlasts(num_steps) or num_remaining % every == 0:
             continue
-        if every > remaining:
+        if every > num_remaining:
             yield Finding(
                 "D062",
                 f"the replicas over `{phase.axis}` are never averaged: "
-                f"`every = {every}` is more than the remaining {remaining} steps",
+                f"`every = {every}` is more than the remaining {num_remaining} steps",
                 (*phase.path, "every"),
-                expected=f"at most {remaining}",
+                expected=f"at most {num_remaining}",
                 help="lower `every`, or raise `steps` of `train`",
                 labels=(RUN_LENGTH_LABEL,),
                 severity="warning",
             )
-        elif isinstance(rule, Local) and not isinstance(topology.term, Gossip):
-            # Only `local` without gossip makes the replicas equal at a sync, so only
-            # then does it help to end on one.
-            num_unsynced = remaining % rule.every
-            aligned = steps - num_unsynced
+        elif isinstance(phase.term, Local) and not isinstance(topology.term, Gossip):
+            # Only `local` without gossip makes the replicas equal at an exchange, so
+            # only then does it help to end on one.
+            num_trailing = num_remaining % every
+            aligned_end = num_steps - num_trailing
             yield Finding(
                 "D063",
-                f"the last {num_unsynced} of {steps} steps have no exchange over "
+                f"the last {num_trailing} of {num_steps} steps have no exchange over "
                 f"`{phase.axis}`: the replicas differ at the end, and evaluation uses "
                 "their average",
                 ("train", "steps"),
-                expected=f"`steps = {aligned}` or `steps = {aligned + rule.every}`",
-                labels=(
-                    ((*phase.path, "every"), f"one exchange every {rule.every} steps"),
-                ),
+                expected=f"`steps = {aligned_end}` or `steps = {aligned_end + every}`",
+                labels=(((*phase.path, "every"), f"one exchange every {every} steps"),),
                 severity="warning",
             )
 
 
 def check_local_every_step(scheme: Scheme) -> Iterator[Finding]:
     """Warns about plain `local(every = 1)`, where `synchronous` was probably meant."""
-    for segment in iter_segments(scheme, *SYNC_CLAUSES):
-        topology, phase = segment.phases
+    for segment in iter_segments(scheme, *MODE_CLAUSES):
+        topology, phase = segment.topology, segment.rule
         if phase.term == Local(every=1) and not isinstance(topology.term, Gossip):
             yield Finding(
                 "D064",

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import PurePath
 
 from diamond.dsl.legality.finding import Finding, warn_no_effect
+from diamond.dsl.legality.timeline import iter_strategies
 from diamond.dsl.vocabulary.data import Arrays, Data, Images, Table, Text
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -27,22 +28,32 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
         return
     # Rows are only split off if `held_out` is a positive fraction, not a file name.
     splits_rows = isinstance(table.held_out, float | int) and table.held_out > 0
-    if not splits_rows:
-        subject = "files are" if isinstance(table.held_out, str) else "nothing is"
-        for name in ("group", "time"):
-            if getattr(table, name):
-                yield warn_no_effect(
-                    f"`{name}` has no effect: {subject} held out",
-                    ("data", name),
-                    "a fraction for `held_out`, such as 10 %",
-                    ((("data", "held_out"), "`held_out` here"),),
-                )
-    elif table.group and table.time:
+    subject = "files are" if isinstance(table.held_out, str) else "nothing is"
+    for argument, column in (("group", table.group), ("time", table.time)):
+        if column and not splits_rows:
+            yield warn_no_effect(
+                f"`{argument}` has no effect: {subject} held out",
+                ("data", argument),
+                "a fraction for `held_out`, such as 10 %",
+                ((("data", "held_out"), "`held_out` here"),),
+            )
+    if splits_rows and table.group and table.time:
         yield warn_no_effect(
             "`time` has no effect: `group` takes precedence for the held-out split",
             ("data", "time"),
             "either `group` or `time`",
             ((("data", "group"), "`group` here"),),
+        )
+
+
+def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
+    """Warns if `inputs` selects an array by name from a single-array .npy file."""
+    data = scheme.data
+    if isinstance(data, Arrays) and data.file.endswith(".npy") and data.inputs != "x":
+        yield warn_no_effect(
+            "`inputs` of `arrays` has no effect: a .npy file has only one array",
+            ("data", "inputs"),
+            "no `inputs`, or a .npz file",
         )
 
 
@@ -63,18 +74,16 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
             path,
             help="add `tokenizer`, or remove `separator`",
         )
-    for parallel in scheme.parallelism:
-        if isinstance(parallel.strategy, Expert | Pipeline | Sequence):
-            name = term_name(parallel.strategy)
-            yield Finding(
-                "D149",
-                f"`separator` cannot be combined with `{name} over {parallel.axis}`, "
-                "which does not support document masking",
-                path,
-                help="remove `separator`, or use `tensor` or `zero` over "
-                f"`{parallel.axis}`",
-                labels=((("parallelism", parallel.axis), f"`{name}` here"),),
-            )
+    for axis, strategy in iter_strategies(scheme, Expert, Pipeline, Sequence):
+        name = term_name(strategy)
+        yield Finding(
+            "D149",
+            f"`separator` cannot be combined with `{name} over {axis.name}`, "
+            "which does not support document masking",
+            path,
+            help=f"remove `separator`, or use `tensor` or `zero` over `{axis.name}`",
+            labels=((("parallelism", axis.name), f"`{name}` here"),),
+        )
 
 
 def check_data_paths(source: Data | None) -> Iterator[Finding]:
@@ -84,22 +93,29 @@ def check_data_paths(source: Data | None) -> Iterator[Finding]:
         >>> next(check_data_paths(Arrays(file="table.csv"))).message
         '`table.csv` is neither a .npz nor a .npy file'
     """
-    path_arguments: tuple[str, ...] = ()
-    if isinstance(source, Text | Table | Images):
-        path_arguments = ("files", "tokenizer", "held_out")
-    elif isinstance(source, Arrays):
-        if problem := _find_suffix_problem(source):
-            yield problem
-            return
-        # `targets` is a second file next to a .npy file, but a key within a .npz file.
-        is_npy = PurePath(source.file).suffix == ".npy"
-        path_arguments = ("file", "targets" if is_npy else "held_out")
-    for argument in path_arguments:
-        # Not every source has every argument, and `held_out` may be a fraction.
-        name = getattr(source, argument, None)
+    if isinstance(source, Arrays) and (finding := _find_suffix_problem(source)):
+        yield finding
+        return
+    for argument, name in _get_path_arguments(source).items():
+        # An argument may be unset, and `held_out` may be a fraction.
         if isinstance(name, str) and (reason := find_path_problem(name)):
             fix = "use files in the scheme's directory"
             yield Finding("D141", f"`{name}` {reason}", ("data", argument), help=fix)
+
+
+def _get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
+    """Returns the arguments of a data source that can name files."""
+    match source:
+        case Text():
+            return {"files": source.files, "tokenizer": source.tokenizer}
+        case Table() | Images():
+            return {"files": source.files, "held_out": source.held_out}
+        # `targets` is a second file next to a .npy file, but a key within a .npz file.
+        case Arrays() if PurePath(source.file).suffix == ".npy":
+            return {"file": source.file, "targets": source.targets}
+        case Arrays():
+            return {"file": source.file, "held_out": source.held_out}
+    return {}
 
 
 def _find_suffix_problem(source: Arrays) -> Finding | None:
@@ -114,7 +130,9 @@ def _find_suffix_problem(source: Arrays) -> Finding | None:
         message = f"`{source.file}` only contains the inputs"
         fix = f'specify the targets with `targets = "FILE.npy"`, not "{source.targets}"'
         return Finding("D141", message, ("data", "targets"), help=fix)
-    if isinstance(held_out, str) and not suffix == PurePath(held_out).suffix == ".npz":
+    if isinstance(held_out, str) and (
+        suffix != ".npz" or PurePath(held_out).suffix != ".npz"
+    ):
         message = f"`{held_out}` cannot be used as held-out data for `{source.file}`"
         fix = "use two .npz files, or a fraction such as 10 %"
         return Finding("D141", message, ("data", "held_out"), help=fix)

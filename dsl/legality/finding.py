@@ -22,7 +22,7 @@ SchemePath: TypeAlias = tuple[str, ...]
 PathLabel: TypeAlias = tuple[SchemePath, str]
 USE_ZERO_ADVICE = "use `zero`, which shards the parameters of any model"
 RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
-# The clauses of a `replicas` block: topology, synchronization rule and codec.
+# The clauses of a `replicas` block: topology, consistency rule and codec.
 CLAUSES = ("centralization", "consistency", "compression")
 
 
@@ -108,17 +108,20 @@ def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
         Traceback (most recent call last):
         ValueError: D055: no; use another codec
     """
-    lines = []
-    for finding in findings:
-        if finding.severity == "error":
-            line = f"{finding.code}: {finding.message}"
-            if finding.expected:
-                line += f"; expected {finding.expected}"
-            if finding.help:
-                line += f"; {finding.help}"
-            lines.append(line)
+    lines = [
+        _format_error(finding) for finding in findings if finding.severity == "error"
+    ]
     if lines:
         raise ValueError(prefix + "\n".join(lines))
+
+
+def _format_error(finding: Finding) -> str:
+    line = f"{finding.code}: {finding.message}"
+    if finding.expected:
+        line += f"; expected {finding.expected}"
+    if finding.help:
+        line += f"; {finding.help}"
+    return line
 
 
 def format_near_multiples(number: int, divisor: int) -> str:
@@ -158,8 +161,8 @@ def format_names(names: Sequence[str], limit: int = 5, *, similar_to: str = "") 
         >>> format_names(["embed/w", "head/w", "norm/w"], 2, similar_to="hed/w")
         '`head/w` and `embed/w`, 1 more'
     """
-    similar = difflib.get_close_matches(similar_to, names, n=limit, cutoff=0.5)
-    shown = tuple(dict.fromkeys([*similar, *names]))[:limit]
-    num_omitted = len(names) - len(shown)
-    text = join_words(shown, last="and")
+    matches = difflib.get_close_matches(similar_to, names, n=limit, cutoff=0.5)
+    shown_names = tuple(dict.fromkeys([*matches, *names]))[:limit]
+    num_omitted = len(names) - len(shown_names)
+    text = join_words(shown_names, last="and")
     return f"{text}, {num_omitted} more" if num_omitted else text

@@ -9,13 +9,15 @@ precise locations. Schemes built in Python rely on these rules alone.
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
+from itertools import product
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
 from diamond.dsl.legality.timeline import list_clause_phases
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.parallelism import Ensemble
-from diamond.dsl.vocabulary.phases import Auto, list_phases
+from diamond.dsl.vocabulary.phases import Auto
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import FAMILIES
 
@@ -24,47 +26,52 @@ MAX_PHASES = 100
 NOT_IMPLEMENTED = "is part of the language, but this release does not implement it"
 
 
-def check_duplicate_axes(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects an axis that appears twice in the same type of block."""
-    axes_by_block = {
+def _list_axes_by_block(scheme: Scheme) -> dict[str, list[str]]:
+    """Returns the axis names that each type of block mentions, with any repeats."""
+    return {
         "mesh": [axis.name for axis in scheme.mesh],
         "replicas": [replicas.axis for replicas in scheme.replicas],
         "parallelism": [parallel.axis for parallel in scheme.parallelism],
         "hardware": [link.axis for link in scheme.hardware],
     }
-    for block, names in axes_by_block.items():
-        for name, count in Counter(names).items():
-            if count > 1:
-                message = f"axis `{name}` is declared twice in `{block}`"
-                advice = "remove one of the declarations"
-                yield Finding("D026", message, (block, name), help=advice)
+
+
+def check_duplicate_axes(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects an axis that appears twice in the same type of block."""
+    for block, names in _list_axes_by_block(scheme).items():
+        duplicates = [name for name, count in Counter(names).items() if count > 1]
+        for name in duplicates:
+            yield Finding(
+                "D026",
+                f"axis `{name}` is declared twice in `{block}`",
+                (block, name),
+                help="remove one of the declarations",
+            )
 
 
 def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
     """Reports references to axes that the mesh does not declare."""
-    names = [axis.name for axis in scheme.mesh]
-    links = [("hardware", link.axis) for link in scheme.hardware]
-    for block, axis in _list_roles(scheme) + links:
-        if axis not in names:
-            # A stray link cannot change the computation, so it is only a warning.
-            is_link = block == "hardware"
-            yield Finding(
-                "D043" if is_link else "D040",
-                f"there is no axis `{axis}` in the mesh"
-                + (", so its link has no effect" if is_link else ""),
-                (block, axis),
-                expected=join_words(names) or "an axis that `mesh` declares",
-                help=did_you_mean(axis, names) or f"add `{axis} = ...` to `mesh`",
-                depends_on=(("mesh",),),
-                severity="warning" if is_link else "error",
-            )
+    mesh_names = [axis.name for axis in scheme.mesh]
+    for block, names in _list_axes_by_block(scheme).items():
+        for name in names:
+            if name not in mesh_names:
+                yield _report_unknown_axis(block, name, mesh_names)
 
 
-def _list_roles(scheme: Scheme) -> list[tuple[str, str]]:
-    """Returns `(block type, axis name)` for each declared role."""
-    return [("replicas", replicas.axis) for replicas in scheme.replicas] + [
-        ("parallelism", parallel.axis) for parallel in scheme.parallelism
-    ]
+def _report_unknown_axis(block: str, name: str, mesh_names: list[str]) -> Finding:
+    error = Finding(
+        "D040",
+        f"there is no axis `{name}` in the mesh",
+        (block, name),
+        expected=join_words(mesh_names) or "an axis that `mesh` declares",
+        help=did_you_mean(name, mesh_names) or f"add `{name} = ...` to `mesh`",
+        depends_on=(("mesh",),),
+    )
+    if block != "hardware":
+        return error
+    # A stray link cannot change the computation, so it is only a warning.
+    message = f"{error.message}, so its link has no effect"
+    return replace(error, code="D043", message=message, severity="warning")
 
 
 def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
@@ -85,11 +92,11 @@ def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
 
 def check_unused_axes(scheme: Scheme) -> Iterator[Finding]:
     """Requires a role for every axis larger than 1."""
-    names = {axis.name for axis in scheme.mesh}
-    used_axes = {axis for _, axis in _list_roles(scheme)}
+    axes_by_block = _list_axes_by_block(scheme)
+    used_axes = {*axes_by_block["replicas"], *axes_by_block["parallelism"]}
     # A role on an unknown axis is probably a typo for the unused one, and
     # `check_unknown_axes` already reports it.
-    if not used_axes.issubset(names):
+    if not used_axes.issubset(axes_by_block["mesh"]):
         return
     for axis in scheme.mesh:
         if axis.size > 1 and axis.name not in used_axes:
@@ -125,62 +132,57 @@ def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
 
     Other rules compare axes and phases pairwise and would be too slow without a bound.
     """
-    for block in ("mesh", "replicas", "parallelism"):
-        entries = getattr(scheme, block)
-        if len(entries) > MAX_AXES:
-            extra = entries[MAX_AXES]
+    for block, names in _list_axes_by_block(scheme).items():
+        if block != "hardware" and len(names) > MAX_AXES:
             yield Finding(
                 "D037",
-                f"too many axes in `{block}`: {len(entries)}",
-                (block, extra.name if block == "mesh" else extra.axis),
+                f"too many axes in `{block}`: {len(names)}",
+                (block, names[MAX_AXES]),
                 expected=f"at most {MAX_AXES}",
             )
-    for replicas in scheme.replicas:
-        for clause in CLAUSES:
-            count = len(list_phases(getattr(replicas, clause)))
-            if count > MAX_PHASES:
-                yield Finding(
-                    "D037",
-                    f"too many phases in `{clause}`: {count}",
-                    ("replicas", replicas.axis, clause),
-                    expected=f"at most {MAX_PHASES}",
-                )
+    for replicas, clause in product(scheme.replicas, CLAUSES):
+        num_phases = len(list_clause_phases(replicas, clause))
+        if num_phases > MAX_PHASES:
+            yield Finding(
+                "D037",
+                f"too many phases in `{clause}`: {num_phases}",
+                ("replicas", replicas.axis, clause),
+                expected=f"at most {MAX_PHASES}",
+            )
 
 
 def check_unimplemented_terms(scheme: Scheme) -> Iterator[Finding]:
     """Rejects algorithms and arguments that the language reserves but cannot run."""
     for parallel in scheme.parallelism:
         path: SchemePath = ("parallelism", parallel.axis)
-        yield from _find_unimplemented(parallel.strategy, "strategy", path)
+        yield from _check_implemented(parallel.strategy, "strategy", path)
     for replicas in scheme.replicas:
         if replicas.redundancy is not None:
             path = ("replicas", replicas.axis, "redundancy")
-            yield from _find_unimplemented(replicas.redundancy, "redundancy", path)
+            yield from _check_implemented(replicas.redundancy, "redundancy", path)
         for clause in CLAUSES:
             for phase in list_clause_phases(replicas, clause):
-                yield from _find_unimplemented(phase.term, clause, phase.path)
+                yield from _check_implemented(phase.term, clause, phase.path)
 
 
-def _find_unimplemented(
+def _check_implemented(
     term: object, family: str, path: SchemePath
 ) -> Iterator[Finding]:
     """Checks one term, such as `local(every = 8)`, of the given vocabulary family."""
-    implemented = [row.name for row in FAMILIES[family] if row.is_implemented]
+    alternatives = [row.name for row in FAMILIES[family] if row.is_implemented]
     if isinstance(term, Auto):
         message = f"`{path[-1]}` is `auto`, but this release has no planner"
-        yield Finding("D034", message, path, expected=join_words(implemented))
+        yield Finding("D034", message, path, expected=join_words(alternatives))
         return
     row = next(row for row in FAMILIES[family] if row.term is type(term))
     if not row.is_implemented:
         message = f"`{row.name}` {NOT_IMPLEMENTED}"
-        yield Finding("D035", message, path, expected=join_words(implemented) or None)
+        yield Finding("D035", message, path, expected=join_words(alternatives) or None)
     for field in list_fields(type(term)):
         value = getattr(term, field.name)
         # An argument can itself be a term, e.g. the outer optimizer of `local`.
         if field.spec.family and value is not None:
-            yield from _find_unimplemented(
-                value, field.spec.family, (*path, field.name)
-            )
+            yield from _check_implemented(value, field.spec.family, (*path, field.name))
         elif not field.spec.is_implemented and value != field.default:
             yield Finding(
                 "D036",

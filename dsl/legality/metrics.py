@@ -56,14 +56,15 @@ def check_metrics(scheme: Scheme) -> Iterator[Finding]:
     # A caller who supplies the model from Python may replace the loss as well.
     if model is None:
         return
-    supported_names = [row.name for row in METRICS if supports_loss(row.term, loss)]
-    subject = f"`{term_name(loss)}`"
-    label: PathLabel = (("train", "loss"), "the loss")
     if isinstance(model, Transformer):
         # The logits of all held-out tokens would not fit into the host's memory.
         supported_names = ["perplexity"]
         subject = "`transformer`"
-        label = (("model",), "the model")
+        label: PathLabel = (("model",), "the model")
+    else:
+        supported_names = [row.name for row in METRICS if supports_loss(row.term, loss)]
+        subject = f"`{term_name(loss)}`"
+        label = (("train", "loss"), "the loss")
     for index, metric in enumerate(scheme.train.metrics):
         if term_name(metric) not in supported_names:
             yield Finding(

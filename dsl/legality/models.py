@@ -14,6 +14,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
+from diamond.dsl.legality.timeline import iter_strategies
 from diamond.dsl.vocabulary.data import Digits, Images, Table, Text
 from diamond.dsl.vocabulary.losses import (
     BinaryCrossEntropy,
@@ -33,6 +34,7 @@ from diamond.dsl.vocabulary.parallelism import (
     Expert,
     Features,
     Pipeline,
+    Strategy,
     Tensor,
     Zero,
 )
@@ -58,9 +60,11 @@ def check_model_input(scheme: Scheme) -> Iterator[Finding]:
     model, data = scheme.model, scheme.data
     if model is None or type(data) not in MODELS_BY_DATA:
         return
-    modality, models = MODELS_BY_DATA[type(data)]
-    if not isinstance(model, models):
-        model_names = join_words(row.name for row in MODELS if row.term in models)
+    modality, model_classes = MODELS_BY_DATA[type(data)]
+    if not isinstance(model, model_classes):
+        model_names = join_words(
+            row.name for row in MODELS if row.term in model_classes
+        )
         yield Finding(
             "D050",
             f"model `{term_name(model)}` cannot be used with data "
@@ -97,26 +101,25 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
         return
     setting = "weights" if loss.weights is not None else "ignore"
     path = ("train", "loss", setting)
-    unweighted = "`cross_entropy` without `weights` and `ignore`"
-    for parallel in scheme.parallelism:
-        if isinstance(parallel.strategy, Expert):
-            yield Finding(
-                "D142",
-                f"`{setting}` of `cross_entropy` cannot be combined with "
-                f"`expert over {parallel.axis}`: the load-balancing loss is an "
-                "unweighted mean over all tokens",
-                path,
-                expected=unweighted,
-                help="remove them, or use `tensor` or `zero` instead of `expert`",
-                labels=((("parallelism", parallel.axis), "the experts"),),
-            )
+    unweighted_loss = "`cross_entropy` without `weights` and `ignore`"
+    for axis, _ in iter_strategies(scheme, Expert):
+        yield Finding(
+            "D142",
+            f"`{setting}` of `cross_entropy` cannot be combined with "
+            f"`expert over {axis.name}`: the load-balancing loss is an "
+            "unweighted mean over all tokens",
+            path,
+            expected=unweighted_loss,
+            help="remove them, or use `tensor` or `zero` instead of `expert`",
+            labels=((("parallelism", axis.name), "the experts"),),
+        )
     if scheme.distill is not None:
         yield Finding(
             "D142",
             f"`{setting}` of `cross_entropy` cannot be combined with `distill`: the "
             "student is compared with the ensemble on all examples, with equal weights",
             path,
-            expected=unweighted,
+            expected=unweighted_loss,
             help="remove them, or remove `distill`",
             labels=((("distill",), "the student"),),
         )
@@ -132,18 +135,18 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a transformer's width and heads divide evenly."""
+    """Checks that a transformer's width splits into heads of a valid size."""
     model = scheme.model
     if not isinstance(model, Transformer):
         return
-    width, heads, kv_heads = model.width, model.heads, model.kv_heads
-    labels = ((("model", "heads"), f"{heads} heads"),)
-    head_dim = model.head_dim or width // heads
+    width, num_heads = model.width, model.heads
+    labels = ((("model", "heads"), f"{num_heads} heads"),)
+    head_dim = model.head_dim or width // num_heads
     breaks_rope = model.positions == "rope" and head_dim % 2 == 1
     # Blame `head_dim` if it is explicit, and `width` if `head_dim` is derived from it.
-    if model.head_dim is None and width % heads:
-        message = f"`width = {width}` cannot be split into {heads} equal heads"
-        expected = suggest_multiple(width, heads)
+    if model.head_dim is None and width % num_heads:
+        message = f"`width = {width}` cannot be split into {num_heads} equal heads"
+        expected = suggest_multiple(width, num_heads)
         yield Finding("D052", message, ("model", "width"), expected, labels=labels)
     elif breaks_rope and model.head_dim:
         yield Finding(
@@ -155,22 +158,31 @@ def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
     elif breaks_rope:
         yield Finding(
             "D052",
-            f"`width = {width}` over {heads} heads gives {head_dim} per head, but "
+            f"`width = {width}` over {num_heads} heads gives {head_dim} per head, but "
             "`positions = rope` rotates pairs",
             ("model", "width"),
-            expected=suggest_multiple(width, 2 * heads),
+            expected=suggest_multiple(width, 2 * num_heads),
             labels=labels,
         )
-    # Grouped-query attention needs the same number of query heads per key/value head.
-    if kv_heads is not None and heads % kv_heads:
+
+
+def check_head_groups(scheme: Scheme) -> Iterator[Finding]:
+    """Requires the same number of query heads for each key/value head."""
+    model = scheme.model
+    if (
+        isinstance(model, Transformer)
+        and model.kv_heads
+        and model.heads % model.kv_heads
+    ):
         yield Finding(
             "D121",
-            f"{heads} attention heads cannot share {kv_heads} key/value heads evenly",
+            f"{model.heads} attention heads cannot share {model.kv_heads} key/value "
+            "heads evenly",
             ("model", "kv_heads"),
-            expected=f"a number that divides {heads}",
+            expected=f"a number that divides {model.heads}",
             help="change `kv_heads`, or `heads` to a multiple of it, such as "
-            f"{format_near_multiples(heads, kv_heads)}",
-            labels=labels,
+            f"{format_near_multiples(model.heads, model.kv_heads)}",
+            labels=((("model", "heads"), f"{model.heads} heads"),),
         )
 
 
@@ -179,7 +191,9 @@ def check_image_size(scheme: Scheme) -> Iterator[Finding]:
     model, data = scheme.model, scheme.data
     if not (isinstance(model, ConvNet) and isinstance(data, Digits | Images)):
         return
-    height, width = data.size if isinstance(data, Images) else (DIGITS_SIDE,) * 2
+    height, width = (
+        data.size if isinstance(data, Images) else (DIGITS_SIDE, DIGITS_SIDE)
+    )
     max_stages = min(height, width).bit_length() - 1  # floor(log2(shorter side))
     if model.stages > max_stages:
         yield Finding(
@@ -213,28 +227,32 @@ def check_train_mode_layers(scheme: Scheme) -> Iterator[Finding]:
     cover complete channels. A device with partial activations cannot reproduce either.
     """
     setting = _find_train_mode_setting(scheme.model)
-    if scheme.model is None or setting is None:
+    if setting is None:
         return
     value = getattr(scheme.model, setting)
     for parallel in scheme.parallelism:
-        term = parallel.strategy
-        if isinstance(term, Zero | Ensemble | Features):
+        if _keeps_full_activations(parallel.strategy, scheme.model):
             continue
-        if isinstance(scheme.model, Transformer):
-            # Dropout follows the tensor-parallel all-reduce, so it sees full inputs.
-            if isinstance(term, Tensor):
-                continue
-            if isinstance(term, Pipeline) and term.schedule != "zero_bubble":
-                continue
         yield Finding(
             "D126",
-            f"`{setting} = {value}` cannot be combined with `{term_name(term)} over "
-            f"{parallel.axis}`, which splits the activations across devices",
+            f"`{setting} = {value}` cannot be combined with "
+            f"`{term_name(parallel.strategy)} over {parallel.axis}`, which splits the "
+            "activations across devices",
             ("model", setting),
             expected=f"no `{setting}`, or another strategy",
             help=f"use `zero` over `{parallel.axis}`, which supports any model",
             labels=((("parallelism", parallel.axis), "the strategy"),),
         )
+
+
+def _keeps_full_activations(strategy: Strategy, model: Model | None) -> bool:
+    """Whether dropout and batch norm see unsplit activations under a strategy."""
+    if isinstance(strategy, Tensor):
+        # Dropout follows the tensor-parallel all-reduce, so it sees full inputs.
+        return isinstance(model, Transformer)
+    if isinstance(strategy, Pipeline):
+        return isinstance(model, Transformer) and strategy.schedule != "zero_bubble"
+    return isinstance(strategy, Zero | Ensemble | Features)
 
 
 def check_statistics(scheme: Scheme) -> Iterator[Finding]:
@@ -256,8 +274,7 @@ def check_student_layers(scheme: Scheme) -> Iterator[Finding]:
     if scheme.distill is None:
         return
     # The student defaults to the architecture of the ensemble's members.
-    is_explicit = scheme.distill.model is not None
-    student = scheme.distill.model if is_explicit else scheme.model
+    student = scheme.distill.model or scheme.model
     setting = _find_train_mode_setting(student)
     if setting is not None:
         argument = f"{setting} = {getattr(student, setting)}"
@@ -265,7 +282,7 @@ def check_student_layers(scheme: Scheme) -> Iterator[Finding]:
             "D126",
             "a student is trained without dropout and batch statistics, so its "
             f"`{argument}` would have no effect",
-            ("distill", "model") if is_explicit else ("distill",),
+            ("distill", "model") if scheme.distill.model else ("distill",),
             expected=f"a student without `{argument}`",
             help="set the student's `model` in `distill`",
         )
@@ -276,11 +293,11 @@ def _find_train_mode_setting(model: Model | None) -> str | None:
 
     Returns None otherwise, and for plugin models, whose layers are not yet known.
     """
-    if isinstance(model, PluginModel):
+    if model is None or isinstance(model, PluginModel):
         return None
-    if getattr(model, "norm", "none") == "batchnorm":
+    if model.norm == "batchnorm":
         return "norm"
-    return "dropout" if getattr(model, "dropout", 0) else None
+    return "dropout" if model.dropout else None
 
 
 def check_rope(scheme: Scheme) -> Iterator[Finding]:
@@ -304,20 +321,3 @@ def check_rope(scheme: Scheme) -> Iterator[Finding]:
             (*path, "high"),
             expected=f"more than {scaling.low:g}",
         )
-
-
-def get_layer_name(path: str) -> str:
-    """Returns the layer that a `/`-separated parameter path belongs to.
-
-    Repeated layers are numbered (`blocks/0`, `block_3`), so the layer is the prefix up
-    to the first component with a digit. Without a digit, it is the first component.
-
-    Example:
-        >>> get_layer_name("blocks/0/mlp/w"), get_layer_name("head/w")
-        ('blocks/0', 'head')
-    """
-    names = path.split("/")
-    for depth, name in enumerate(names, start=1):
-        if any(letter.isdigit() for letter in name):
-            return "/".join(names[:depth])
-    return names[0]

@@ -13,7 +13,7 @@ from diamond.dsl.legality.finding import (
     SchemePath,
     warn_no_effect,
 )
-from diamond.dsl.legality.timeline import iter_phases, iter_segments
+from diamond.dsl.legality.timeline import get_axis_size, iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import Dgc, Gradiveq, OneBit, PowerSgd, TopK
 from diamond.dsl.vocabulary.consistency import (
@@ -29,33 +29,38 @@ from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_staleness(scheme: Scheme) -> Iterator[Finding]:
-    """Warns about a staleness bound of zero and about unused delay compensation."""
-    for phase, term in iter_phases(scheme, StaleSynchronous, Asynchronous, Hogwild):
-        axis, path = phase.axis, phase.path
-        name = "bound" if isinstance(term, StaleSynchronous) else "max_staleness"
-        if getattr(term, name) == 0:
+    """Warns about a staleness bound of zero."""
+    for phase, rule in iter_phases(scheme, StaleSynchronous, Asynchronous, Hogwild):
+        argument = "bound" if isinstance(rule, StaleSynchronous) else "max_staleness"
+        if getattr(rule, argument) == 0:
             yield warn_no_effect(
-                f"`{term_name(term)}({name} = 0)` over `{axis}` equals `synchronous`: "
-                "nothing is delayed",
-                (*path, name),
+                f"`{term_name(rule)}({argument} = 0)` over `{phase.axis}` equals "
+                "`synchronous`: nothing is delayed",
+                (*phase.path, argument),
                 "at least 1, or `synchronous`",
             )
-        elif not isinstance(term, Asynchronous):
+
+
+def check_compensation(scheme: Scheme) -> Iterator[Finding]:
+    """Warns if only one of `compensation = dc` and its `strength` is in effect."""
+    for phase, rule in iter_phases(scheme, Asynchronous):
+        if rule.max_staleness == 0:  # Reported by `check_staleness`.
             continue
+        axis, path = phase.axis, phase.path
         # `dc` is the delay compensation of DC-ASGD, scaled by `strength`.
-        elif term.compensation == "dc" and term.strength == 0:
+        if rule.compensation == "dc" and rule.strength == 0:
             yield warn_no_effect(
                 f"`compensation = dc` over `{axis}` has no effect: its strength is 0",
                 (*path, "strength"),
                 "a strength above 0, such as 0.04",
             )
-        elif term.compensation != "dc" and term.strength != Asynchronous().strength:
+        elif rule.compensation != "dc" and rule.strength != Asynchronous().strength:
             yield warn_no_effect(
                 f"`strength` of `asynchronous` over `{axis}` has no effect: it only "
                 "applies to `compensation = dc`",
                 (*path, "strength"),
                 "no `strength`, or `compensation = dc`",
-                (((*path, "compensation"), f"`{term.compensation}` here"),),
+                (((*path, "compensation"), f"`{rule.compensation}` here"),),
             )
 
 
@@ -63,23 +68,21 @@ def check_delays(scheme: Scheme) -> Iterator[Finding]:
     """Warns if every sample of a simulated delay distribution rounds to zero steps."""
     for phase, term in iter_phases(scheme, object):
         delays = getattr(term, "delays", None)
-        if not isinstance(delays, Delays):
-            continue
-        # Delays are rounded half to even, so 0.5 becomes 0. Geometric delays are
-        # already integers, and any positive mean produces some that are nonzero.
-        if delays.distribution == "geometric":
-            is_always_zero = delays.mean <= 0
-        elif delays.distribution == "uniform":  # Samples range up to twice the mean.
-            is_always_zero = 2 * delays.mean <= 0.5
-        else:
-            is_always_zero = delays.mean <= 0.5
-        if is_always_zero:
+        if isinstance(delays, Delays) and _is_always_zero(delays):
             yield warn_no_effect(
                 f"`delays` over `{phase.axis}` has no effect: every delay rounds to 0 "
                 f"with `mean = {format_number(delays.mean)}`",
                 (*phase.path, "delays"),
                 "a larger mean, or `synchronous`",
             )
+
+
+def _is_always_zero(delays: Delays) -> bool:
+    # Geometric delays are integers, and any positive mean produces nonzero ones.
+    if delays.distribution == "geometric":
+        return delays.mean <= 0
+    max_delay = 2 * delays.mean if delays.distribution == "uniform" else delays.mean
+    return max_delay <= 0.5  # Delays are rounded half to even, so 0.5 becomes 0.
 
 
 def check_merge(scheme: Scheme) -> Iterator[Finding]:
@@ -100,17 +103,17 @@ def check_merge(scheme: Scheme) -> Iterator[Finding]:
 def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
     """Warns about a two-phase all-reduce with sparse codecs, which always gather."""
     # One all-reduce phase can span several codec phases. Warn about it only once.
-    reported: set[SchemePath] = set()
+    reported_paths: set[SchemePath] = set()
     for segment in iter_segments(scheme, "centralization", "compression"):
-        topology, codec = segment.phases
+        topology, codec = segment.topology, segment.codec
         path = (*topology.path, "algorithm")
         if (
             isinstance(topology.term, AllReduce)
             and topology.term.algorithm == "two_phase"
             and isinstance(codec.term, TopK | Dgc)
-            and path not in reported
+            and path not in reported_paths
         ):
-            reported.add(path)
+            reported_paths.add(path)
             name = term_name(codec.term)
             yield warn_no_effect(
                 f"`algorithm = two_phase` over `{segment.axis}` has no effect on "
@@ -123,57 +126,58 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
 
 def check_codec_warmups(scheme: Scheme) -> Iterator[Finding]:
     """Warns if a codec's warm-up lasts until the end of its phase or of the run."""
-    steps = scheme.train.steps
-    for phase, term in iter_phases(scheme, OneBit, PowerSgd, Dgc):
-        name = "warmup" if isinstance(term, Dgc) else "start"
-        warmup_steps = getattr(term, name)
-        stop = steps if phase.stop is None else min(phase.stop, steps)
+    num_steps = scheme.train.steps
+    for phase, codec in iter_phases(scheme, OneBit, PowerSgd, Dgc):
+        argument = "warmup" if isinstance(codec, Dgc) else "start"
+        warmup_steps = getattr(codec, argument)
+        phase_steps = min(phase.stop or num_steps, num_steps) - phase.start
         # Phases that never start are reported by `check_unreached_phases`.
-        if warmup_steps and phase.start < steps and phase.start + warmup_steps >= stop:
-            ends_with_run = phase.stop is None or phase.stop > steps
-
+        if 0 < phase_steps <= warmup_steps:
+            ends_with_run = phase.stop is None or phase.stop > num_steps
             yield Finding(
                 "D065",
-                f"`{term_name(term)}` over `{phase.axis}` never finishes its warm-up: "
-                f"`{name} = {warmup_steps}`, but its phase lasts {stop - phase.start} "
+                f"`{term_name(codec)}` over `{phase.axis}` never finishes its warm-up: "
+                f"`{argument} = {warmup_steps}`, but its phase lasts {phase_steps} "
                 "steps",
-                (*phase.path, name),
-                expected=f"less than {stop - phase.start}",
-                help=f"lower `{name}`",
+                (*phase.path, argument),
+                expected=f"less than {phase_steps}",
+                help=f"lower `{argument}`",
                 labels=(RUN_LENGTH_LABEL,) if ends_with_run else (),
                 severity="warning",
             )
 
 
-def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
-    """Warns if a codec sends at least as many bytes as no compression."""
-    sizes = {axis.name: axis.size for axis in scheme.mesh}
-    for phase, term in iter_phases(scheme, TopK, Dgc, Gradiveq):
-        axis = phase.axis
-        size = sizes[phase.axis]
-        if isinstance(term, Gradiveq):
-            if term.keep == term.slice:
-                yield Finding(
-                    "D068",
-                    f"`gradiveq` over `{axis}` keeps all {term.slice} coefficients of "
-                    "a vector, so it sends as many values as `none`",
-                    (*phase.path, "keep"),
-                    expected=f"less than {term.slice}",
-                    help="lower `keep`",
-                    severity="warning",
-                )
-        # Gathering a value and an index costs 2 (N - 1) density words per element,
-        # against 2 (N - 1) / N for a dense all-reduce. They break even at 1 / N.
-        elif isinstance(term, TopK | Dgc) and size > 1 and term.density * size >= 1:
+def check_gradiveq_savings(scheme: Scheme) -> Iterator[Finding]:
+    """Warns if GradiVeQ sends as many values as no compression."""
+    for phase, codec in iter_phases(scheme, Gradiveq):
+        if codec.keep == codec.slice:
             yield Finding(
                 "D068",
-                f"`{term_name(term)}` over `{axis}` sends at least as many bytes as "
-                f"`none`: every member receives the values and indices of all {size} "
-                f"members, which only saves bytes at a density below 1/{size}",
+                f"`gradiveq` over `{phase.axis}` keeps all {codec.slice} coefficients "
+                "of a vector, so it sends as many values as `none`",
+                (*phase.path, "keep"),
+                expected=f"less than {codec.slice}",
+                help="lower `keep`",
+                severity="warning",
+            )
+
+
+def check_sparse_savings(scheme: Scheme) -> Iterator[Finding]:
+    """Warns if a sparse codec sends at least as many bytes as no compression."""
+    for phase, codec in iter_phases(scheme, object):
+        size = get_axis_size(scheme, phase.axis)
+        # Gathering a value and an index costs 2 (N - 1) density words per element,
+        # against 2 (N - 1) / N for a dense all-reduce. They break even at 1 / N.
+        if isinstance(codec, TopK | Dgc) and size > 1 and codec.density * size >= 1:
+            yield Finding(
+                "D068",
+                f"`{term_name(codec)}` over `{phase.axis}` sends at least as many "
+                "bytes as `none`: every member receives the values and indices of all "
+                f"{size} members, which only saves bytes at a density below 1/{size}",
                 (*phase.path, "density"),
                 expected=f"less than {format_number(1 / size)}",
-                help=f"lower `density` from {format_number(term.density)}, or use "
+                help=f"lower `density` from {format_number(codec.density)}, or use "
                 "`randomk`, whose values an all-reduce can sum",
-                labels=((("mesh", axis), f"{size} members"),),
+                labels=((("mesh", phase.axis), f"{size} members"),),
                 severity="warning",
             )

@@ -30,6 +30,11 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
     optimizer = scheme.train.optimizer
     if find_signature(optimizer.name) is None:  # Reported by `check_optimizer_call`.
         return
+    unsupported_arguments = {
+        name: value
+        for name, value in optimizer.arguments
+        if name in UNSUPPORTED_ADAM_ARGUMENTS and value
+    }
     for codec, _ in iter_phases(scheme, OneBit):
         labels = ((codec.path, "`onebit` here"),)
         if optimizer.name not in ADAM_OPTIMIZERS:
@@ -44,18 +49,17 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 labels=labels,
             )
             continue
-        for name, value in optimizer.arguments:
-            if name in UNSUPPORTED_ADAM_ARGUMENTS and value:
-                yield Finding(
-                    "D080",
-                    f"`{name} = {format_term(value)}` of `{optimizer.name}` cannot be "
-                    f"combined with `onebit` over `{codec.axis}`: "
-                    f"{UNSUPPORTED_ADAM_ARGUMENTS[name]}",
-                    ("train", "optimizer", name),
-                    expected=f"`{optimizer.name}` without `{name}`",
-                    help=f"remove `{name}`, or use `sign` for compression",
-                    labels=labels,
-                )
+        for name, value in unsupported_arguments.items():
+            yield Finding(
+                "D080",
+                f"`{name} = {format_term(value)}` of `{optimizer.name}` cannot be "
+                f"combined with `onebit` over `{codec.axis}`: "
+                f"{UNSUPPORTED_ADAM_ARGUMENTS[name]}",
+                ("train", "optimizer", name),
+                expected=f"`{optimizer.name}` without `{name}`",
+                help=f"remove `{name}`, or use `sign` for compression",
+                labels=labels,
+            )
 
 
 def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
@@ -73,7 +77,7 @@ def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_onebit_warmup(scheme: Scheme) -> Iterator[Finding]:
+def check_frozen_moment(scheme: Scheme) -> Iterator[Finding]:
     """Rejects settings that can leave a zero in the frozen second moment.
 
     Every later update of such an element would be its momentum divided by `eps`.

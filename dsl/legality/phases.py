@@ -1,4 +1,4 @@
-"""Legality rules for combining synchronization modes across axes and over time.
+"""Legality rules for combining exchange modes across axes and over time.
 
 Each setting of a replica axis can follow a schedule of *phases*. An axis is *loose* in
 a phase if its replicas may hold different parameters, as in local SGD or gossip. Most
@@ -6,16 +6,15 @@ rules here enforce that gradient averaging and phase changes start from equal re
 """
 
 from collections.abc import Iterator
-from itertools import pairwise, product
+from itertools import product
 
 from diamond.dsl.legality.finding import CLAUSES, RUN_LENGTH_LABEL, Finding
 from diamond.dsl.legality.timeline import (
-    SYNC_CLAUSES,
     ClausePhase,
     iter_nested_segments,
+    iter_phase_changes,
     iter_phases,
     list_clause_phases,
-    sort_replicas,
 )
 from diamond.dsl.vocabulary.centralization import Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import Local, StaleSynchronous
@@ -25,8 +24,6 @@ from diamond.dsl.vocabulary.traits import (
     DIVERGING_RULES,
     GRADIENT_RULES,
     VERSIONED_RULES,
-    exchanges_gradients,
-    is_loose,
     is_streaming,
 )
 
@@ -39,86 +36,82 @@ def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
     The inner replicas hold different parameters, so the mean of their gradients is not
     the gradient at any replica.
     """
-    for outer, inner in iter_nested_segments(scheme, *SYNC_CLAUSES):
-        if not (exchanges_gradients(*outer.terms) and is_loose(*inner.terms)):
-            continue
-
-        yield Finding(
-            "D045",
-            f"`{outer.axis}` is `{outer.mode}` {outer.format_steps()} while the inner "
-            f"axis `{inner.axis}` is `{inner.mode}` {inner.format_steps()}",
-            outer.mode_path,
-            expected=f"`{outer.axis}` to exchange parameters wherever `{inner.axis}` "
-            "is loose: the average gradient of diverged replicas is meaningless",
-            help=f"swap the two axes in `mesh`, or make `{inner.axis}` synchronous",
-            labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
-        )
+    for outer, inner in iter_nested_segments(scheme):
+        if outer.exchanges_gradients and inner.is_loose:
+            yield Finding(
+                "D045",
+                f"`{outer.axis}` is `{outer.mode}` {outer.format_steps()} while the "
+                f"inner axis `{inner.axis}` is `{inner.mode}` {inner.format_steps()}",
+                outer.mode_path,
+                expected=f"`{outer.axis}` to exchange parameters wherever "
+                f"`{inner.axis}` is loose: the average gradient of diverged replicas "
+                f"is meaningless",
+                help=f"swap the two axes in `mesh`, or make `{inner.axis}` synchronous",
+                labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
+            )
 
 
 def check_gradients_after_local(scheme: Scheme) -> Iterator[Finding]:
     """Rejects a switch from `local(state = keep)` to gradient averaging.
 
-    The last sync equalizes the parameters but not the optimizer states, so the replicas
-    would diverge again even with identical gradients.
+    The last exchange equalizes the parameters but not the optimizer states, so the
+    replicas would diverge again even with identical gradients.
     """
-    for replicas in sort_replicas(scheme):
-        for before, after in pairwise(list_clause_phases(replicas, "consistency")):
-            keeps_state = isinstance(before.term, Local) and before.term.state == "keep"
-            uses_gradients = isinstance(after.term, GRADIENT_RULES)
-            # `stale_synchronous` is itself loose and tolerates diverging replicas.
-            may_diverge = isinstance(after.term, StaleSynchronous)
-            if not keeps_state or not uses_gradients or may_diverge:
-                continue
-            name = term_name(after.term)
-            yield Finding(
-                "D049",
-                f"`{after.axis}` becomes `{name}` at step {after.start}, after "
-                "`local`: the optimizer states of its replicas differ, so averaged "
-                "gradients would not keep the replicas equal",
-                after.path,
-                expected="a preceding `local` with `state = average` or "
-                "`state = reset`, or `local` here",
-                help=f"write `local(..., state = average)` before it, or make `{name}` "
-                "the first phase",
-                labels=((before.path, f"`{before.axis}` is local here"),),
-            )
+    for before, after in iter_phase_changes(scheme, "consistency"):
+        keeps_state = isinstance(before.term, Local) and before.term.state == "keep"
+        uses_gradients = isinstance(after.term, GRADIENT_RULES)
+        # `stale_synchronous` is itself loose and tolerates diverging replicas.
+        may_diverge = isinstance(after.term, StaleSynchronous)
+        if not keeps_state or not uses_gradients or may_diverge:
+            continue
+        name = term_name(after.term)
+        yield Finding(
+            "D049",
+            f"`{after.axis}` becomes `{name}` at step {after.start}, after "
+            "`local`: the optimizer states of its replicas differ, so averaged "
+            "gradients would not keep the replicas equal",
+            after.path,
+            expected="a preceding `local` with `state = average` or "
+            "`state = reset`, or `local` here",
+            help=f"write `local(..., state = average)` before it, or make `{name}` "
+            "the first phase",
+            labels=((before.path, f"`{before.axis}` is local here"),),
+        )
 
 
 def check_single_stale_axis(scheme: Scheme) -> Iterator[Finding]:
     """Allows at most one axis to compute gradients at stale parameter versions."""
     stale_phases: dict[str, ClausePhase] = {}  # The earliest one of each axis.
-    for replicas in sort_replicas(scheme):
-        for phase in list_clause_phases(replicas, "consistency"):
-            if isinstance(phase.term, VERSIONED_RULES):
-                stale_phases.setdefault(phase.axis, phase)
+    for phase, _ in iter_phases(scheme, *VERSIONED_RULES):
+        stale_phases.setdefault(phase.axis, phase)
     if not stale_phases:
         return
-    first, *others = stale_phases.values()
-    for other in others:
+    outer, *inner_phases = stale_phases.values()
+    for inner in inner_phases:
         yield Finding(
             "D082",
-            f"`{other.axis}` is `{term_name(other.term)}`, and `{first.axis}` is "
-            f"`{term_name(first.term)}`",
-            other.path,
+            f"`{inner.axis}` is `{term_name(inner.term)}`, and `{outer.axis}` is "
+            f"`{term_name(outer.term)}`",
+            inner.path,
             expected="at most one axis that is `asynchronous` or `hogwild`",
             help="only one axis can determine a replica's staleness; make one of them "
             "`synchronous` or `pipelined`",
-            labels=((first.path, f"`{first.axis}` uses stale parameters here"),),
+            labels=((outer.path, f"`{outer.axis}` uses stale parameters here"),),
         )
 
 
 def check_unreached_phases(scheme: Scheme) -> Iterator[Finding]:
     """Warns about phases that would start after the run has ended."""
-    steps = scheme.train.steps
+    num_steps = scheme.train.steps
     for replicas, clause in product(scheme.replicas, CLAUSES):
         for phase in list_clause_phases(replicas, clause):
-            if phase.start >= steps:
+            if phase.start >= num_steps:
                 yield Finding(
                     "D065",
                     f"this phase would begin at step {phase.start}, but the run has "
-                    f"{steps} steps",
+                    f"{num_steps} steps",
                     phase.path,
-                    expected=f"a phase that begins before step {steps}",
+                    expected=f"a phase that begins before step {num_steps}",
                     help="shorten the phases before it, or raise `steps` of `train`",
                     labels=(RUN_LENGTH_LABEL,),
                     severity="warning",
@@ -153,23 +146,22 @@ def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
 
 def check_changes_after_divergence(scheme: Scheme) -> Iterator[Finding]:
     """Requires a rule that never equalizes the replicas to be the final phase."""
-    for replicas in sort_replicas(scheme):
-        for rule, next_phase in pairwise(list_clause_phases(replicas, "consistency")):
-            if not (isinstance(rule.term, DIVERGING_RULES) or is_streaming(rule.term)):
-                continue
-            reason = NEVER_EQUAL
-            if is_streaming(rule.term):
-                reason += " with `fragments`, `delay` or `merge`"
-            name = term_name(rule.term)
-            yield Finding(
-                "D059",
-                f"`{name}` over `{rule.axis}` is followed by another phase at step "
-                f"{next_phase.start}: {reason}",
-                rule.path,
-                expected=f"`{name}` as the last phase of its schedule",
-                help="put the other phases before it",
-                labels=((next_phase.path, "the next phase"),),
-            )
+    for rule, next_phase in iter_phase_changes(scheme, "consistency"):
+        if not (isinstance(rule.term, DIVERGING_RULES) or is_streaming(rule.term)):
+            continue
+        reason = NEVER_EQUAL
+        if is_streaming(rule.term):
+            reason += " with `fragments`, `delay` or `merge`"
+        name = term_name(rule.term)
+        yield Finding(
+            "D059",
+            f"`{name}` over `{rule.axis}` is followed by another phase at step "
+            f"{next_phase.start}: {reason}",
+            rule.path,
+            expected=f"`{name}` as the last phase of its schedule",
+            help="put the other phases before it",
+            labels=((next_phase.path, "the next phase"),),
+        )
 
 
 def check_server_changes(scheme: Scheme) -> Iterator[Finding]:
@@ -177,15 +169,14 @@ def check_server_changes(scheme: Scheme) -> Iterator[Finding]:
 
     The server shards the optimizer state, and the state's layout is fixed for the run.
     """
-    for replicas in sort_replicas(scheme):
-        for before, after in pairwise(list_clause_phases(replicas, "centralization")):
-            if ParameterServer in (type(after.term), type(before.term)):
-                yield Finding(
-                    "D059",
-                    f"`{term_name(after.term)}` over `{after.axis}` follows "
-                    f"`{term_name(before.term)}`: a server owns the optimizer's "
-                    "state, which cannot be moved during a run",
-                    after.path,
-                    expected="`parameter_server` for the whole run, or not at all",
-                    labels=((before.path, "the previous phase"),),
-                )
+    for before, after in iter_phase_changes(scheme, "centralization"):
+        if ParameterServer in (type(after.term), type(before.term)):
+            yield Finding(
+                "D059",
+                f"`{term_name(after.term)}` over `{after.axis}` follows "
+                f"`{term_name(before.term)}`: a server owns the optimizer's "
+                "state, which cannot be moved during a run",
+                after.path,
+                expected="`parameter_server` for the whole run, or not at all",
+                labels=((before.path, "the previous phase"),),
+            )

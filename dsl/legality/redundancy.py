@@ -1,80 +1,64 @@
 """Legality rules for straggler tolerance, set by the `redundancy` clause.
 
-A *member* is one replica along a mesh axis. With `quorum`, a sync round proceeds once
+A *member* is one replica along a mesh axis. With `quorum`, a round proceeds once
 enough members have arrived. With `coded` (gradient coding), groups of `stragglers + 1`
 members process the same examples, so that any one of them can supply the group's
 gradient.
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple
 
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.sites import find_site_axis
-from diamond.dsl.legality.timeline import list_clause_phases
+from diamond.dsl.legality.sites import find_site_axis, get_correction, get_partition
+from diamond.dsl.legality.timeline import (
+    ClausePhase,
+    TermT,
+    list_clause_phases,
+    sort_replicas,
+)
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Scaffold, Synchronous
 from diamond.dsl.vocabulary.members import needs_server
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
-from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import SHARED_STATE_CODECS
 
 
-class _Requirement(NamedTuple):
-    """The class that a clause must have under `coded`, and the wording of the error."""
-
-    term_type: type
-    expected: str
-    reason: str
-
-
-_CODED_REQUIREMENTS = {
-    "centralization": _Requirement(
-        AllReduce,
-        "an `allreduce` of the mean",
-        "decoding sums one gradient per group on every member",
-    ),
-    "consistency": _Requirement(
-        Synchronous,
-        "`synchronous`",
-        "the members of a group must compute gradients for the same step",
-    ),
-    "compression": _Requirement(
-        NoCompression,
-        "`none`",
-        "the compression error would depend on which members are late",
-    ),
-}
+def _iter_redundant_blocks(
+    scheme: Scheme, cls: type[TermT]
+) -> Iterator[tuple[Replicas, TermT]]:
+    """Yields each `replicas` block whose redundancy is a `cls`, with that term."""
+    for block in sort_replicas(scheme):
+        if isinstance(block.redundancy, cls):
+            yield block, block.redundancy
 
 
 def check_quorum(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a quorum is reachable and that members may miss a round."""
-    sizes = {axis.name: axis.size for axis in scheme.mesh}
-    for block in scheme.replicas:
-        quorum, axis = block.redundancy, block.axis
-        if not isinstance(quorum, Quorum) or axis not in sizes:
-            continue
+    """Requires a reachable quorum of members that train independently in rounds."""
+    for block, quorum in _iter_redundant_blocks(scheme, Quorum):
+        axis = block.axis
         path = ("replicas", axis, "redundancy")
         # Only members of the outermost axis can run as independent processes.
-        outermost = scheme.mesh[0].name
-        if axis != outermost:
+        outermost = scheme.mesh[0]
+        if axis != outermost.name:
             yield Finding(
                 "D170",
                 f"`quorum` cannot be used over the inner axis `{axis}`, whose members "
                 "run in lockstep",
                 path,
-                expected=f"`quorum` over the outermost axis, `{outermost}`, or none",
+                expected=f"`quorum` over the outermost axis, `{outermost.name}`, or "
+                "none",
             )
-        elif quorum.members > sizes[axis]:
+        elif quorum.members > outermost.size:
             yield Finding(
                 "D170",
                 f"`quorum(members = {quorum.members})`, but `{axis}` has "
-                f"{sizes[axis]} members",
+                f"{outermost.size} members",
                 (*path, "members"),
-                expected=f"at most {sizes[axis]}",
+                expected=f"at most {outermost.size}",
                 depends_on=(("mesh", axis),),
             )
         if needs_server(block):
@@ -86,9 +70,14 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                 help="remove it, and tolerate stragglers with `backup` of "
                 "`parameter_server` or a rule that allows staleness",
             )
-        # SCAFFOLD and codecs with shared state assume that no member misses a round.
+
+
+def check_missed_rounds(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects a quorum with algorithms that assume that no member misses a round."""
+    for block, _ in _iter_redundant_blocks(scheme, Quorum):
+        path = ("replicas", block.axis, "redundancy")
         for phase in list_clause_phases(block, "consistency"):
-            if isinstance(getattr(phase.term, "correction", None), Scaffold):
+            if isinstance(get_correction(phase.term), Scaffold):
                 yield Finding(
                     "D170",
                     "`scaffold` requires all members to start each round from the same "
@@ -109,18 +98,11 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
                 )
 
 
-def check_coded(scheme: Scheme) -> Iterator[Finding]:
-    """Checks the prerequisites of gradient coding.
-
-    The axis must split into equal groups that can read the same data, and gradients
-    must be averaged by a synchronous, uncompressed all-reduce.
-    """
-    axes = {axis.name: axis for axis in scheme.mesh}
-    for block in scheme.replicas:
-        coded = block.redundancy
-        axis = axes.get(block.axis)
-        if not isinstance(coded, Coded) or axis is None:
-            continue
+def check_coded_groups(scheme: Scheme) -> Iterator[Finding]:
+    """Requires equal groups for gradient coding, which can read the same data."""
+    site_axis = find_site_axis(scheme)
+    for block, coded in _iter_redundant_blocks(scheme, Coded):
+        axis = next(axis for axis in scheme.mesh if axis.name == block.axis)
         path = ("replicas", axis.name, "redundancy")
         group_size = coded.stragglers + 1
         if axis.size % group_size:
@@ -132,7 +114,7 @@ def check_coded(scheme: Scheme) -> Iterator[Finding]:
                 help="make the size of the axis a multiple of `stragglers` + 1",
                 labels=((("mesh", axis.name), "its size"),),
             )
-        if getattr(scheme.data, "partition", None) and axis == find_site_axis(scheme):
+        if get_partition(scheme) and axis == site_axis:
             yield Finding(
                 "D175",
                 "`coded` gives the members of a group the same examples, but with a "
@@ -141,16 +123,35 @@ def check_coded(scheme: Scheme) -> Iterator[Finding]:
                 help="remove `redundancy` or `partition`",
                 labels=((("data", "partition"), "the partition"),),
             )
-        for clause, requirement in _CODED_REQUIREMENTS.items():
-            for phase in list_clause_phases(block, clause):
-                # Adasum and majority votes are `AllReduce`s too, but are not linear.
-                is_mean = getattr(phase.term, "reduce", "mean") == "mean"
-                if not (isinstance(phase.term, requirement.term_type) and is_mean):
-                    yield Finding(
-                        "D175",
-                        f"`coded` cannot be combined with `{format_term(phase.term)}`: "
-                        f"{requirement.reason}",
-                        phase.path,
-                        expected=requirement.expected,
-                        labels=((path, "`coded` here"),),
-                    )
+
+
+def check_coded_clauses(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a synchronous, uncompressed all-reduce for gradient coding."""
+    for block, _ in _iter_redundant_blocks(scheme, Coded):
+        for phase in list_clause_phases(block, "centralization"):
+            # Adasum and majority votes are `AllReduce`s too, but are not linear.
+            if not (isinstance(phase.term, AllReduce) and phase.term.reduce == "mean"):
+                reason = "decoding sums one gradient per group on every member"
+                yield _report_coded_conflict(
+                    phase, reason, "an `allreduce` of the mean"
+                )
+        for phase in list_clause_phases(block, "consistency"):
+            if not isinstance(phase.term, Synchronous):
+                reason = (
+                    "the members of a group must compute gradients for the same step"
+                )
+                yield _report_coded_conflict(phase, reason, "`synchronous`")
+        for phase in list_clause_phases(block, "compression"):
+            if not isinstance(phase.term, NoCompression):
+                reason = "the compression error would depend on which members are late"
+                yield _report_coded_conflict(phase, reason, "`none`")
+
+
+def _report_coded_conflict(phase: ClausePhase, reason: str, expected: str) -> Finding:
+    return Finding(
+        "D175",
+        f"`coded` cannot be combined with `{format_term(phase.term)}`: {reason}",
+        phase.path,
+        expected=expected,
+        labels=((("replicas", phase.axis, "redundancy"), "`coded` here"),),
+    )

@@ -10,6 +10,7 @@ add one, list it in `GENERAL_RULES` or `COMBINATION_RULES`.
 """
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from diamond.dsl.legality import (
     arguments,
@@ -17,6 +18,7 @@ from diamond.dsl.legality import (
     compression,
     consistency,
     data,
+    layers,
     mesh,
     metrics,
     models,
@@ -40,7 +42,7 @@ from diamond.dsl.legality.parallelism import (
     sequence,
     sharding,
 )
-from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs
+from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs, student_of
 
 Rule = Callable[[Scheme], Iterator[Finding]]
 
@@ -55,9 +57,10 @@ GENERAL_RULES: tuple[Rule, ...] = (
     training.check_empty_scheme,
     training.check_optimizer_call,
     training.check_schedule_lengths,
+    training.check_schedule_warmups,
     training.check_batch_size,
     training.check_unreached_intervals,
-    training.check_unused_inputs,
+    data.check_unused_inputs,
     training.check_evaluations,
     data.check_file_names,
     sites.check_partition,
@@ -70,6 +73,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     models.check_weighted_loss,
     metrics.check_metrics,
     models.check_head_sizes,
+    models.check_head_groups,
     models.check_image_size,
     models.check_remat,
     models.check_train_mode_layers,
@@ -80,19 +84,23 @@ GENERAL_RULES: tuple[Rule, ...] = (
     sequence.check_window,
     models.check_rope,
 )
-# Rules about synchronization and parallelism. Findings that involve an unimplemented
+# Rules about exchanges and parallelism. Findings that involve an unimplemented
 # term are dropped, because that term has to be replaced anyway.
 COMBINATION_RULES: tuple[Rule, ...] = (
     arguments.check_arguments,
     centralization.check_supported_rules,
+    centralization.check_local_under_gossip,
     centralization.check_member_counts,
     centralization.check_server_counts,
     centralization.check_axes_outside_servers,
     sites.check_example_weights,
-    sites.check_corrections,
+    sites.check_scaffold,
+    sites.check_proximal,
     policy.check_policy,
     redundancy.check_quorum,
-    redundancy.check_coded,
+    redundancy.check_missed_rounds,
+    redundancy.check_coded_groups,
+    redundancy.check_coded_clauses,
     compression.check_supported_codecs,
     compression.check_gradient_codecs,
     compression.check_feedback,
@@ -100,7 +108,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     onebit.check_onebit_optimizer,
     training.check_gradient_clip,
     training.check_doubled_momentum,
-    onebit.check_onebit_warmup,
+    onebit.check_frozen_moment,
     phases.check_unreached_phases,
     phases.check_axis_nesting,
     phases.check_gradients_after_local,
@@ -109,8 +117,9 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     phases.check_changes_after_divergence,
     onebit.check_phases_before_onebit,
     phases.check_server_changes,
-    streaming.check_streaming_conflicts,
-    streaming.check_fragment_counts,
+    streaming.check_streaming_state,
+    streaming.check_second_loose_axis,
+    layers.check_fragment_counts,
     streaming.check_last_fragments,
     consistency.check_nested_periods,
     consistency.check_averaged_states,
@@ -134,6 +143,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     features.check_strategy_conflicts,
     features.check_column_count,
     features.check_parties,
+    features.check_joined_tables,
     sequence.check_token_data,
     sequence.check_token_count,
     sequence.check_head_count,
@@ -141,16 +151,19 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     pipeline.check_chunks,
     pipeline.check_microbatch_groups,
     pipeline.check_microbatch_size,
-    pipeline.check_stage_conflicts,
+    pipeline.check_ring_attention,
+    pipeline.check_remat,
     expert.check_expert_count,
     expert.check_top_k,
     expert.check_unused_capacity,
     no_effect.check_staleness,
+    no_effect.check_compensation,
     no_effect.check_delays,
     no_effect.check_merge,
     no_effect.check_two_phase,
     no_effect.check_codec_warmups,
-    no_effect.check_codec_savings,
+    no_effect.check_gradiveq_savings,
+    no_effect.check_sparse_savings,
 )
 
 
@@ -183,24 +196,32 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     # Plugins are opaque here, so treat them like parts supplied from Python.
     scheme = drop_plugins(scheme)
     # The other rules compare axes and phases pairwise and would be too slow.
-    if too_large := list(mesh.check_size_limits(scheme)):
-        yield from too_large
+    if size_errors := list(mesh.check_size_limits(scheme)):
+        yield from size_errors
         return
-    skipped = RUN_LENGTH_RULES if has_epochs(scheme) else ()
-    for rule in GENERAL_RULES:
-        if rule not in skipped:
-            yield from rule(scheme)
-    unimplemented = {finding.path for finding in mesh.check_unimplemented_terms(scheme)}
+    yield from _run_rules(GENERAL_RULES, scheme)
+    unimplemented_paths = {
+        finding.path for finding in mesh.check_unimplemented_terms(scheme)
+    }
     # A rule may find the same problem in several step ranges.
     seen: set[Finding] = set()
-    for rule in COMBINATION_RULES:
-        if rule in skipped:
-            continue
-        for finding in rule(scheme):
-            if finding not in seen and not _points_into(finding, unimplemented):
-                seen.add(finding)
-                yield finding
-    yield from ensemble.check_student(scheme, iter_findings)
+    for finding in _run_rules(COMBINATION_RULES, scheme):
+        if finding not in seen and not _points_into(finding, unimplemented_paths):
+            seen.add(finding)
+            yield finding
+    if scheme.distill is not None and ensemble.has_ensemble(scheme):
+        yield from ensemble.select_student_findings(
+            scheme.distill,
+            student_findings=iter_findings(student_of(scheme)),
+            ensemble_findings=iter_findings(replace(scheme, distill=None)),
+        )
+
+
+def _run_rules(rules: tuple[Rule, ...], scheme: Scheme) -> Iterator[Finding]:
+    skipped_rules = RUN_LENGTH_RULES if has_epochs(scheme) else ()
+    for rule in rules:
+        if rule not in skipped_rules:
+            yield from rule(scheme)
 
 
 def _points_into(finding: Finding, prefixes: set[SchemePath]) -> bool:

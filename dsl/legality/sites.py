@@ -8,14 +8,14 @@ and a drift *correction* (SCAFFOLD or FedProx) can compensate for non-IID data.
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
+from diamond.dsl.legality.parallelism.ensemble import has_ensemble
 from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import OneBit
-from diamond.dsl.vocabulary.consistency import Proximal, Scaffold
+from diamond.dsl.vocabulary.consistency import Correction, Local, Proximal, Scaffold
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.parallelism import Ensemble
-from diamond.dsl.vocabulary.partition import ByColumn, Files
+from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
@@ -26,7 +26,7 @@ def find_site_axis(scheme: Scheme) -> Axis | None:
     """Returns the outermost replica axis.
 
     Returns None if there are no replicas, or if the scheme trains an ensemble, whose
-    models never synchronize.
+    models never exchange anything.
 
     Example:
         >>> from diamond.dsl.vocabulary import Replicas
@@ -35,7 +35,7 @@ def find_site_axis(scheme: Scheme) -> Axis | None:
         >>> find_site_axis(Scheme("a", mesh=mesh, replicas=replicas)).name
         'site'
     """
-    if any(isinstance(block.strategy, Ensemble) for block in scheme.parallelism):
+    if has_ensemble(scheme):
         return None
     names = {replicas.axis for replicas in scheme.replicas}
     return next((axis for axis in scheme.mesh if axis.name in names), None)
@@ -47,9 +47,19 @@ def count_sites(scheme: Scheme) -> int:
     return axis.size if axis else 1
 
 
+def get_partition(scheme: Scheme) -> Partition | None:
+    """Returns the partition of the data, or None if it has or supports none."""
+    return getattr(scheme.data, "partition", None)
+
+
+def get_correction(rule: object) -> Correction | None:
+    """Returns the drift correction of a consistency rule, if any."""
+    return rule.correction if isinstance(rule, Local) else None
+
+
 def check_partition(scheme: Scheme) -> Iterator[Finding]:
     """Rejects a `partition` if there is no site axis."""
-    partition = getattr(scheme.data, "partition", None)
+    partition = get_partition(scheme)
     if partition is not None and find_site_axis(scheme) is None:
         advice = "add `mesh { site = 4 }` and `replicas over site { }`"
         if scheme.parallelism and not scheme.replicas:
@@ -70,18 +80,18 @@ def check_partition_column(scheme: Scheme) -> Iterator[Finding]:
 
     Rows are held out by `group`, so using the same column would hold out entire sites.
     """
-    term = scheme.data
-    partition = getattr(scheme.data, "partition", None)
+    data = scheme.data
+    partition = get_partition(scheme)
     if not isinstance(partition, ByColumn):
         return
-    if not isinstance(term, Table):
+    if not isinstance(data, Table):
         yield Finding(
             "D154",
-            f"`{term_name(term)}` has no columns to partition by",
+            f"`{term_name(data)}` has no columns to partition by",
             ("data", "partition"),
             expected="`data table`, or another partition such as `even`",
         )
-    elif term.group == partition.name:
+    elif data.group == partition.name:
         yield Finding(
             "D166",
             f"`group = {partition.name}` would hold out entire sites, because the data "
@@ -104,8 +114,17 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
     }
     strings = {name: value for name, value in values.items() if isinstance(value, str)}
     per_site_arguments = [name for name, value in strings.items() if SITE in value]
-    is_partitioned_by_file = isinstance(getattr(data, "partition", None), Files)
-    if is_partitioned_by_file and not per_site_arguments:
+    if not isinstance(get_partition(scheme), Files):
+        for name in per_site_arguments:
+            yield Finding(
+                "D148",
+                f"`{SITE}` in `{name}` is a placeholder for the site index, but the "
+                "data is not partitioned by file",
+                ("data", name),
+                expected="`partition = files`",
+                help="add it to `data`, or remove the placeholder",
+            )
+    elif not per_site_arguments:
         advice = "use `data table` or `data arrays`, which read from files"
         example = (
             f'files = "site{SITE}/*.parquet"'
@@ -119,31 +138,24 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
             expected=f"`{SITE}` in a name, such as `{example}`",
             help=None if strings else advice,
         )
-    if is_partitioned_by_file:
-        return
-    for name in per_site_arguments:
-        yield Finding(
-            "D148",
-            f"`{SITE}` in `{name}` is a placeholder for the site index, but the data "
-            "is not partitioned by file",
-            ("data", name),
-            expected="`partition = files`",
-            help="add it to `data`, or remove the placeholder",
-        )
 
 
 def check_example_weights(scheme: Scheme) -> Iterator[Finding]:
     """Restricts `weights = examples` to the site axis of partitioned data."""
     site_axis = find_site_axis(scheme)
-    for phase, term in iter_phases(scheme, AllReduce):
-        if term.weights != "examples" or site_axis is None:
+    if site_axis is None:
+        return
+    for phase, all_reduce in iter_phases(scheme, AllReduce):
+        if all_reduce.weights != "examples":
             continue
         if phase.axis != site_axis.name:
-            reason = f"only the members of `{site_axis.name}`, the outermost axis with "
-            reason += "replicas, have separate datasets"
+            reason = (
+                f"only the members of `{site_axis.name}`, the outermost axis with "
+                "replicas, have separate datasets"
+            )
             advice = f"remove `weights`, or move it to `{site_axis.name}`"
         # Data supplied from Python is None here and is checked by the compiler.
-        elif scheme.data is not None and not getattr(scheme.data, "partition", None):
+        elif scheme.data is not None and not get_partition(scheme):
             reason = "the data is not partitioned"
             advice = "add a `partition` to `data`, or remove `weights`"
         else:
@@ -158,23 +170,29 @@ def check_example_weights(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def check_corrections(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that SCAFFOLD gets a true mean and FedProx gets per-replica gradients."""
+def check_scaffold(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a true mean of the replicas for SCAFFOLD."""
     for segment in iter_segments(scheme, "centralization", "consistency"):
-        topology, rule = segment.phases
-        correction = getattr(rule.term, "correction", None)
-        reduce = getattr(topology.term, "reduce", "mean")
-        if isinstance(correction, Scaffold) and reduce != "mean":
+        topology, rule = segment.topology, segment.rule
+        reduction = (
+            topology.term.reduce if isinstance(topology.term, AllReduce) else "mean"
+        )
+        if isinstance(get_correction(rule.term), Scaffold) and reduction != "mean":
             yield Finding(
                 "D146",
                 f"`correction = scaffold` over `{segment.axis}` needs the mean of the "
-                f"replicas, which `reduce = {reduce}` does not compute",
+                f"replicas, which `reduce = {reduction}` does not compute",
                 (*rule.path, "correction"),
                 expected="`correction = proximal`, or `reduce = mean`",
                 help="change either setting",
                 labels=(((*topology.path, "reduce"), "here"),),
             )
-        if not isinstance(correction, Proximal):
+
+
+def check_proximal(scheme: Scheme) -> Iterator[Finding]:
+    """Requires the full gradient of each replica for FedProx."""
+    for rule, local in iter_phases(scheme, Local):
+        if not isinstance(local.correction, Proximal):
             continue
         # The proximal term is added to the gradient. On any axis, a server leaves only
         # a shard of the gradient, and 1-bit Adam exchanges momentum instead.
@@ -182,7 +200,7 @@ def check_corrections(scheme: Scheme) -> Iterator[Finding]:
             name = term_name(term)
             yield Finding(
                 "D146",
-                f"`correction = proximal` over `{segment.axis}` needs the gradient of "
+                f"`correction = proximal` over `{rule.axis}` needs the gradient of "
                 f"each replica, which `{name}` over `{phase.axis}` does not compute",
                 (*rule.path, "correction"),
                 expected="`correction = scaffold`",

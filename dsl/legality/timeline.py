@@ -14,7 +14,7 @@ Axes that the mesh does not declare are skipped. `check_unknown_axes` reports th
 
 import math
 from collections.abc import Iterator
-from itertools import combinations
+from itertools import combinations, pairwise, zip_longest
 from typing import TypeVar
 
 from diamond.dsl.legality.finding import CLAUSES, SchemePath
@@ -24,11 +24,16 @@ from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
-from diamond.dsl.vocabulary.traits import get_algorithm_name
+from diamond.dsl.vocabulary.traits import (
+    exchanges_gradients,
+    get_algorithm_name,
+    get_exchange_period,
+    is_loose,
+)
 
 TermT = TypeVar("TermT")
-# The two clauses that determine what an axis synchronizes and how often.
-SYNC_CLAUSES = ("centralization", "consistency")
+# The two clauses that determine what an axis exchanges and how often.
+MODE_CLAUSES = ("centralization", "consistency")
 
 
 @record
@@ -49,60 +54,85 @@ class ClausePhase:
     start: int
     stop: int | None
 
-    @property
-    def index(self) -> int:
-        """The zero-based position of the phase in its clause's schedule."""
-        return int(self.path[-1]) if self.path[-1].isdigit() else 0
-
 
 @record
 class Segment:
     """A step range in which the selected clauses of one axis are constant.
 
-    `rule`, `mode` and `mode_path` require that the selection is `SYNC_CLAUSES`.
+    Only the selected clauses can be read, because the others may change in the range.
 
     Attributes:
         axis: Name of the mesh axis.
         start: First step, inclusive.
         stop: Last step, exclusive, or None for the rest of the run.
-        phases: Active phase of each selected clause, in the order of selection.
+        phases: Active phase of each selected clause, by the name of the clause.
     """
 
     axis: str
     start: int
     stop: int | None
-    phases: tuple[ClausePhase, ...]
+    phases: dict[str, ClausePhase]
 
     @property
-    def terms(self) -> tuple[object, ...]:
-        """The term of each clause."""
-        return tuple(phase.term for phase in self.phases)
+    def topology(self) -> ClausePhase:
+        """The active phase of the centralization clause."""
+        return self.phases["centralization"]
 
     @property
     def rule(self) -> ClausePhase:
         """The active phase of the consistency clause."""
-        return self.phases[1]
+        return self.phases["consistency"]
+
+    @property
+    def codec(self) -> ClausePhase:
+        """The active phase of the compression clause."""
+        return self.phases["compression"]
+
+    @property
+    def period(self) -> int | None:
+        """The steps between parameter exchanges, or None if gradients are sent."""
+        return get_exchange_period(self.topology.term, self.rule.term)
+
+    @property
+    def every(self) -> int | None:
+        """The `every` argument of the rule, or None if the rule takes none."""
+        return getattr(self.rule.term, "every", None)
+
+    @property
+    def exchanges_gradients(self) -> bool:
+        """Whether the replicas exchange gradients, not parameters."""
+        return exchanges_gradients(self.topology.term, self.rule.term)
+
+    @property
+    def is_loose(self) -> bool:
+        """Whether the replicas may hold different parameters after a step."""
+        return is_loose(self.topology.term, self.rule.term)
 
     @property
     def mode(self) -> str:
-        """The name of the synchronization mode: `gossip`, or otherwise the rule."""
-        return get_algorithm_name(*self.terms)
+        """The name of the exchange mode: `gossip`, or otherwise the rule."""
+        return get_algorithm_name(self.topology.term, self.rule.term)
 
     @property
     def mode_path(self) -> SchemePath:
         """The path of the term that `mode` names."""
-        topology, rule = self.phases
-        return topology.path if isinstance(topology.term, Gossip) else rule.path
+        is_gossip = isinstance(self.topology.term, Gossip)
+        return self.topology.path if is_gossip else self.rule.path
 
-    def outlasts(self, steps: int) -> bool:
-        """Whether the segment starts in a run of `steps` and extends past its end."""
-        return self.start < steps and (self.stop is None or self.stop > steps)
+    def outlasts(self, num_steps: int) -> bool:
+        """Whether the segment starts within a run and extends past its end."""
+        return self.start < num_steps and (self.stop is None or self.stop > num_steps)
 
     def format_steps(self) -> str:
         """Describes the range of steps, for messages."""
         if self.stop is None:
             return f"from step {self.start} on" if self.start else "at every step"
         return f"from step {self.start} to {self.stop - 1}"
+
+
+def get_axis_size(scheme: Scheme, name: str) -> int:
+    """Returns the size of an axis that the mesh declares."""
+    return next(axis.size for axis in scheme.mesh if axis.name == name)
 
 
 def sort_replicas(scheme: Scheme) -> list[Replicas]:
@@ -153,21 +183,29 @@ def list_segments(replicas: Replicas, *clauses: str) -> list[Segment]:
         >>> from diamond.dsl.vocabulary import Int8, NoCompression, Scheduled
         >>> codec = Scheduled(((NoCompression(), 5), (Int8(), None)))
         >>> site = Replicas("site", compression=codec)
-        >>> parts = list_segments(site, "consistency", "compression")
-        >>> [segment.format_steps() for segment in parts]
+        >>> segments = list_segments(site, "consistency", "compression")
+        >>> [segment.format_steps() for segment in segments]
         ['from step 0 to 4', 'from step 5 on']
     """
-    by_clause = [list_clause_phases(replicas, clause) for clause in clauses]
-    starts = sorted({phase.start for phases in by_clause for phase in phases})
-    result = []
-    for start, stop in zip(starts, [*starts[1:], None], strict=True):
+    schedules = {clause: list_clause_phases(replicas, clause) for clause in clauses}
+    starts = sorted({phase.start for phases in schedules.values() for phase in phases})
+    segments = []
+    for start, stop in zip_longest(starts, starts[1:]):
         # Phases are in order: the last one that has begun is active.
-        active_phases = tuple(
-            [phase for phase in phases if phase.start <= start][-1]
-            for phases in by_clause
-        )
-        result.append(Segment(replicas.axis, start, stop, active_phases))
-    return result
+        active_phases = {
+            clause: next(phase for phase in reversed(phases) if phase.start <= start)
+            for clause, phases in schedules.items()
+        }
+        segments.append(Segment(replicas.axis, start, stop, active_phases))
+    return segments
+
+
+def iter_phase_changes(
+    scheme: Scheme, clause: str
+) -> Iterator[tuple[ClausePhase, ClausePhase]]:
+    """Yields each pair of consecutive phases of a clause, on every replica axis."""
+    for replicas in sort_replicas(scheme):
+        yield from pairwise(list_clause_phases(replicas, clause))
 
 
 def iter_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
@@ -176,12 +214,10 @@ def iter_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
         yield from list_segments(replicas, *clauses)
 
 
-def iter_nested_segments(
-    scheme: Scheme, *clauses: str
-) -> Iterator[tuple[Segment, Segment]]:
-    """Yields `(outer, inner)` segments of different axes that share a step."""
-    axes = [list_segments(r, *clauses) for r in sort_replicas(scheme)]
-    for outer, inner in combinations(axes, 2):
+def iter_nested_segments(scheme: Scheme) -> Iterator[tuple[Segment, Segment]]:
+    """Yields `(outer, inner)` segments of `MODE_CLAUSES` that share a step."""
+    timelines = [list_segments(block, *MODE_CLAUSES) for block in sort_replicas(scheme)]
+    for outer, inner in combinations(timelines, 2):
         # Both lists tile the run in step order, so advancing whichever segment ends
         # first visits every overlapping pair in linear time.
         i, j = 0, 0
@@ -195,19 +231,22 @@ def iter_nested_segments(
                 j += 1
 
 
-def iter_strategies(scheme: Scheme, cls: type[TermT]) -> Iterator[tuple[Axis, TermT]]:
-    """Yields `(axis, strategy)` for each parallelism strategy of type `cls`."""
+def iter_strategies(
+    scheme: Scheme, *classes: type[TermT]
+) -> Iterator[tuple[Axis, TermT]]:
+    """Yields `(axis, strategy)` for each strategy that is one of `classes`."""
     axes = {axis.name: axis for axis in scheme.mesh}
     for parallel in scheme.parallelism:
-        if isinstance(parallel.strategy, cls) and parallel.axis in axes:
+        if isinstance(parallel.strategy, classes) and parallel.axis in axes:
             yield axes[parallel.axis], parallel.strategy
 
 
 def iter_active_strategies(
-    scheme: Scheme, cls: type[TermT]
+    scheme: Scheme, *classes: type[TermT]
 ) -> Iterator[tuple[Axis, TermT]]:
     """Like `iter_strategies`, but skips axes of size 1."""
-    return (pair for pair in iter_strategies(scheme, cls) if pair[0].size > 1)
+    strategies = iter_strategies(scheme, *classes)
+    return ((axis, strategy) for axis, strategy in strategies if axis.size > 1)
 
 
 def iter_zero_codecs(scheme: Scheme) -> Iterator[tuple[Axis, ClausePhase]]:

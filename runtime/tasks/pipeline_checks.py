@@ -23,7 +23,7 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task
 from diamond.dsl.legality.finding import Finding, LegalityError
-from diamond.dsl.legality.parallelism.pipeline import (
+from diamond.dsl.legality.parallelism.pipeline_module import (
     ModuleParts,
     report_call_mismatch,
     report_unequal_blocks,
@@ -75,7 +75,10 @@ def describe_parts(module: Any) -> ModuleParts:
         if id(param) not in path_by_id
     ]
     return ModuleParts(
-        name, blocks=tuple(blocks), shared=tuple(shared), outside=tuple(outside)
+        name,
+        blocks=tuple(blocks),
+        tied_paths=tuple(shared),
+        stray_paths=tuple(outside),
     )
 
 

@@ -19,7 +19,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
 from diamond.compiler.passes.trace_task import assign_dim_names
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.legality.finding import LegalityError
-from diamond.dsl.legality.parallelism.pipeline import check_module_parts
+from diamond.dsl.legality.parallelism.pipeline_module import check_module_parts
 from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.scheme import Axis, Scheme

@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 
 from diamond.compiler.passes.trace_task import list_tensors
-from diamond.dsl.legality.models import get_layer_name
-from diamond.dsl.legality.streaming import count_layers
+from diamond.dsl.legality.layers import count_layers, get_layer_name
 from diamond.dsl.vocabulary import ConvNet, Digits, Mlp, Scheme, Text, Transformer
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded

@@ -44,14 +44,14 @@ class NamedParameter(NamedTuple):
     names: DimNames = ()
 
 
-def find_shard_rule(scheme: Scheme, path: str) -> int | None:
+def find_rule_index(scheme: Scheme, path: str) -> int | None:
     """Returns the index of the first `shard` rule that matches `path`, or None.
 
     Example:
         >>> from diamond.dsl.vocabulary import Shard
         >>> rules = (Shard("head/*", ("embed", "vocab")), Shard("*", ("_", "mlp")))
         >>> [
-        ...     find_shard_rule(Scheme("a", shards=rules), path)
+        ...     find_rule_index(Scheme("a", shards=rules), path)
         ...     for path in ("head/w", "up/w")
         ... ]
         [0, 1]
@@ -64,14 +64,14 @@ def find_shard_rule(scheme: Scheme, path: str) -> int | None:
 
 def resolve_dim_names(scheme: Scheme, param: NamedParameter) -> DimNames:
     """Returns a parameter's dim names, preferring `shard` rules over annotations."""
-    index = find_shard_rule(scheme, param.path)
+    index = find_rule_index(scheme, param.path)
     return param.names if index is None else scheme.shards[index].dims
 
 
 def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
     """Checks that shard rules name known dims, and shard at most one per tensor."""
     valid_names = (*SHARDED_DIMS, *UNSHARDED_DIMS)
-    labels = _tensor_labels(scheme)
+    labels = _label_tensor_axes(scheme)
     for index, rule in enumerate(scheme.shards):
         path = ("shards", str(index))
         for dim, name in enumerate(rule.dims):
@@ -90,21 +90,21 @@ def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def _tensor_labels(scheme: Scheme) -> tuple[PathLabel, ...]:
+def _label_tensor_axes(scheme: Scheme) -> tuple[PathLabel, ...]:
     """Returns labels that point at the scheme's `tensor` strategies."""
     axes = [axis.name for axis, _ in iter_strategies(scheme, Tensor)]
     return tuple((("parallelism", axis), "`tensor` here") for axis in axes)
 
 
 def _check_single_sharded_dim(
-    names: DimNames, parameter: str, path: SchemePath, labels: tuple[PathLabel, ...]
+    names: DimNames, subject: str, path: SchemePath, labels: tuple[PathLabel, ...]
 ) -> Iterator[Finding]:
     """Checks that a tensor axis shards at most one dim of a parameter."""
     sharded = [name for name in names if name in SHARDED_DIMS]
     if len(sharded) > 1:
         yield Finding(
             "D108",
-            f"{parameter} would be sharded along two of its dims, `{sharded[0]}` and "
+            f"{subject} would be sharded along two of its dims, `{sharded[0]}` and "
             f"`{sharded[1]}`",
             path,
             expected="at most one sharded dim",
@@ -152,52 +152,54 @@ def check_parameters(
         >>> finding.code, finding.expected
         ('D109', 'a multiple of 4, such as 4 or 8')
     """
-    paths = [param.path for param in params]
-    used_rules = {find_shard_rule(scheme, path) for path in paths}
     for axis, _ in iter_active_strategies(scheme, Tensor):
-        findings: list[Finding] = []
-        for index, rule in enumerate(scheme.shards):
-            if index in used_rules:
-                continue
-            # An unused rule that does match must have lost to an earlier rule.
-            is_shadowed = any(fnmatchcase(path, rule.pattern) for path in paths)
-            scope = "that earlier rules do not match" if is_shadowed else "of the model"
-            findings.append(
-                Finding(
-                    "D107",
-                    f'`shard`: "{rule.pattern}" matches no parameter {scope}',
-                    ("shards", str(index)),
-                    expected="a glob that matches parameter paths, such as `*/kernel`",
-                    help=f"paths are {format_names(paths, similar_to=rule.pattern)}",
-                    labels=_tensor_labels(scheme),
-                )
-            )
+        findings = list(_check_rules_match(scheme, [param.path for param in params]))
         for param in params:
             findings += _check_parameter(scheme, param, axis)
-        yield from findings
-        is_sharded = any(
-            name in SHARDED_DIMS
-            for param in params
-            for name in resolve_dim_names(scheme, param)
-        )
         # After another error, "shards nothing" is probably just a consequence.
-        if is_sharded or findings:
+        yield from findings or _check_any_sharded(scheme, params, axis)
+
+
+def _check_rules_match(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
+    """Requires each `shard` rule to be the first match of some parameter."""
+    used_indices = {find_rule_index(scheme, path) for path in paths}
+    for index, rule in enumerate(scheme.shards):
+        if index in used_indices:
             continue
-        # Suggest a rule for a weight matrix rather than for a bias.
-        example = max(params, key=lambda param: len(param.shape)).path
-        labels = _axis_size_labels(axis)
-        if scheme.shards:
-            labels += ((("shards", "0"), "this rule names no sharded dim"),)
+        # An unused rule that does match must have lost to an earlier rule.
+        is_shadowed = any(fnmatchcase(path, rule.pattern) for path in paths)
+        scope = "that earlier rules do not match" if is_shadowed else "of the model"
         yield Finding(
             "D107",
-            f"`tensor over {axis.name}` shards nothing: no dim of the model's "
-            f"parameters is named {join_words(SHARDED_DIMS)}",
-            ("parallelism", axis.name),
-            expected=f'rules such as `shard "{example}" (embed, mlp)`',
-            help="add rules, or name the dims in the module with "
-            "`nnx.with_partitioning`",
-            labels=labels,
+            f'`shard`: "{rule.pattern}" matches no parameter {scope}',
+            ("shards", str(index)),
+            expected="a glob that matches parameter paths, such as `*/kernel`",
+            help=f"paths are {format_names(paths, similar_to=rule.pattern)}",
+            labels=_label_tensor_axes(scheme),
         )
+
+
+def _check_any_sharded(
+    scheme: Scheme, params: Sequence[NamedParameter], axis: Axis
+) -> Iterator[Finding]:
+    """Requires a `tensor` axis to shard at least one dim."""
+    names = {name for param in params for name in resolve_dim_names(scheme, param)}
+    if names.intersection(SHARDED_DIMS):
+        return
+    # Suggest a rule for a weight matrix rather than for a bias.
+    example = max(params, key=lambda param: len(param.shape)).path
+    labels = _label_axis_size(axis)
+    if scheme.shards:
+        labels += ((("shards", "0"), "this rule names no sharded dim"),)
+    yield Finding(
+        "D107",
+        f"`tensor over {axis.name}` shards nothing: no dim of the model's "
+        f"parameters is named {join_words(SHARDED_DIMS)}",
+        ("parallelism", axis.name),
+        expected=f'rules such as `shard "{example}" (embed, mlp)`',
+        help="add rules, or name the dims in the module with `nnx.with_partitioning`",
+        labels=labels,
+    )
 
 
 def _check_parameter(
@@ -207,14 +209,14 @@ def _check_parameter(
     names = resolve_dim_names(scheme, param)
     if not names:  # The parameter is replicated.
         return
-    index = find_shard_rule(scheme, param.path)
-    path: SchemePath = ("parallelism", axis.name)
+    index = find_rule_index(scheme, param.path)
     # `check_unknown_dims` has already checked names that come from a rule.
     if index is not None:
         path = ("shards", str(index))
     else:
+        path = ("parallelism", axis.name)
         yield from _check_single_sharded_dim(
-            param.names, f"`{param.path}`", path, _axis_size_labels(axis)
+            param.names, f"`{param.path}`", path, _label_axis_size(axis)
         )
     num_dims = len(param.shape)
     if len(names) != num_dims:
@@ -240,9 +242,9 @@ def _check_parameter(
                 expected=suggest_multiple(size, axis.size),
                 help="change the model, or the size of the axis, or write `_` for "
                 "this dim in a `shard` rule",
-                labels=_axis_size_labels(axis),
+                labels=_label_axis_size(axis),
             )
 
 
-def _axis_size_labels(axis: Axis) -> tuple[PathLabel, ...]:
+def _label_axis_size(axis: Axis) -> tuple[PathLabel, ...]:
     return ((("mesh", axis.name), f"{axis.size} devices"),)

@@ -5,15 +5,17 @@ and combines their predictions by averaging or voting. A `distill` block then tr
 single *student* model on these predictions.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality.finding import Finding, PathLabel, SchemePath
+from diamond.dsl.legality.timeline import iter_strategies
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, has_numeric_targets
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Ensemble
-from diamond.dsl.vocabulary.scheme import Scheme, student_of
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.training import Distill
 
 # D053 (a schedule outlasts the run) is the only warning that is repeated for the
 # student, whose step count differs. The rest were reported for the ensemble.
@@ -25,17 +27,16 @@ STUDENT_NOTE = (
 
 def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
     """Requires the ensemble axis to be the outermost axis of the mesh."""
-    order = [axis.name for axis in scheme.mesh]
-    for name, _ in _list_ensembles(scheme):
-        if name in order[1:]:
-            outer = order[0]
+    for axis, _ in iter_strategies(scheme, Ensemble):
+        outer = scheme.mesh[0].name
+        if axis.name != outer:
             yield Finding(
                 "D117",
-                f"`ensemble over {name}` is inside `{outer}`: its members are "
+                f"`ensemble over {axis.name}` is inside `{outer}`: its members are "
                 f"independent models, which `{outer}` would combine",
-                ("parallelism", name),
-                expected=f"`{name}` as the first axis of `mesh`",
-                help=f"put `{name}` first in `mesh`, so that each member gets a "
+                ("parallelism", axis.name),
+                expected=f"`{axis.name}` as the first axis of `mesh`",
+                help=f"put `{axis.name}` first in `mesh`, so that each member gets a "
                 "separate submesh",
                 labels=((("mesh", outer), "the outermost axis"),),
                 depends_on=(("mesh",),),
@@ -44,45 +45,39 @@ def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
 
 def check_votes(scheme: Scheme) -> Iterator[Finding]:
     """Restricts majority voting to classifiers that predict one class per example."""
-    path: SchemePath = ("train", "loss")
     # Binary cross entropy also counts as numeric, so it has to be tested first.
     if isinstance(scheme.train.loss, BinaryCrossEntropy):
-        reason, label = "a vote needs one class per example", "its targets are 0 or 1"
+        reason = "a vote needs one class per example"
+        label: PathLabel = (("train", "loss"), "its targets are 0 or 1")
     elif has_numeric_targets(scheme.train.loss):
-        reason, label = (
-            "a vote needs classes, not real numbers",
-            "its targets are numbers",
-        )
+        reason = "a vote needs classes, not real numbers"
+        label = (("train", "loss"), "its targets are numbers")
     elif isinstance(scheme.model, Transformer):
-        reason, label = "tokens are evaluated by their likelihood", "it predicts tokens"
-        path = ("model",)
+        reason = "tokens are evaluated by their likelihood"
+        label = (("model",), "it predicts tokens")
     else:
         return
-    for name, term in _list_ensembles(scheme):
-        if term.consolidation == "vote":
+    for axis, ensemble in iter_strategies(scheme, Ensemble):
+        if ensemble.consolidation == "vote":
             yield Finding(
                 "D118",
-                f"`consolidation = vote` of `ensemble` over `{name}` is not supported: "
-                f"{reason}",
-                ("parallelism", name, "consolidation"),
+                f"`consolidation = vote` of `ensemble` over `{axis.name}` is not "
+                f"supported: {reason}",
+                ("parallelism", axis.name, "consolidation"),
                 expected="`consolidation = average`",
                 help="use `average`, the default",
-                labels=((path, label),),
+                labels=(label,),
             )
 
 
-def _list_ensembles(scheme: Scheme) -> list[tuple[str, Ensemble]]:
-    """Returns `(axis name, strategy)` pairs, including any with an undeclared axis."""
-    return [
-        (parallel.axis, parallel.strategy)
-        for parallel in scheme.parallelism
-        if isinstance(parallel.strategy, Ensemble)
-    ]
+def has_ensemble(scheme: Scheme) -> bool:
+    """Whether the scheme has an ensemble, even if over an undeclared axis."""
+    return any(isinstance(block.strategy, Ensemble) for block in scheme.parallelism)
 
 
 def check_distill_has_ensemble(scheme: Scheme) -> Iterator[Finding]:
     """Rejects `distill` if there is no ensemble to act as the teacher."""
-    if scheme.distill is not None and not _list_ensembles(scheme):
+    if scheme.distill is not None and not has_ensemble(scheme):
         yield Finding(
             "D119",
             "`distill` trains one model on the predictions of an ensemble, but there "
@@ -109,36 +104,33 @@ def check_distill_loss(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def check_student(
-    scheme: Scheme, run_rules: Callable[[Scheme], Iterator[Finding]]
+def select_student_findings(
+    distill: Distill,
+    student_findings: Iterable[Finding],
+    ensemble_findings: Iterable[Finding],
 ) -> Iterator[Finding]:
-    """Applies all legality rules to the derived scheme that trains the student.
+    """Yields the findings specific to the student, located in the ensemble's scheme.
 
     Args:
-        scheme: The ensemble's scheme. Nothing is checked unless it has `distill`.
-        run_rules: `rules.iter_findings`, passed in to avoid a circular import.
-
-    Yields:
-        Findings specific to the student, with paths that refer to `scheme`.
+        distill: The block that declares the student.
+        student_findings: Findings of the derived scheme that trains the student.
+        ensemble_findings: Findings of the scheme without `distill`.
     """
-    if scheme.distill is None or not _list_ensembles(scheme):
-        return
-    has_student_model = scheme.distill.model is not None
 
     def relocate(path: SchemePath) -> SchemePath:
         # Only the step count and, optionally, the model are declared in `distill`. The
         # student inherits all other settings.
         if path[:2] == ("train", "steps"):
             return ("distill", *path[1:])
-        if path[:1] == ("model",) and has_student_model:
+        if path[:1] == ("model",) and distill.model is not None:
             return ("distill", *path)
         return path
 
     # Do not repeat problems that the student shares with the ensemble.
-    reported = {(f.code, f.message) for f in run_rules(replace(scheme, distill=None))}
-    for finding in run_rules(student_of(scheme)):
-        applies = finding.severity == "error" or finding.code in STUDENT_WARNINGS
-        if applies and (finding.code, finding.message) not in reported:
+    reported = {(finding.code, finding.message) for finding in ensemble_findings}
+    for finding in student_findings:
+        is_relevant = finding.severity == "error" or finding.code in STUDENT_WARNINGS
+        if is_relevant and (finding.code, finding.message) not in reported:
             yield replace(
                 finding,
                 path=relocate(finding.path),

@@ -9,11 +9,10 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.models import DIGITS_SIDE
-from diamond.dsl.legality.timeline import iter_active_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.data import Digits, Table
 from diamond.dsl.vocabulary.models import Mlp
 from diamond.dsl.vocabulary.parallelism import Expert, Features, Pipeline, Sequence
-from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
@@ -31,8 +30,7 @@ def find_party_axis(scheme: Scheme) -> Axis | None:
         >>> find_party_axis(Scheme("a", mesh=mesh, parallelism=split)).name
         'party'
     """
-    names = {p.axis for p in scheme.parallelism if isinstance(p.strategy, Features)}
-    return next((axis for axis in scheme.mesh if axis.name in names), None)
+    return next((axis for axis, _ in iter_strategies(scheme, Features)), None)
 
 
 def list_shared_columns(table: Table) -> dict[str, str]:
@@ -44,8 +42,12 @@ def list_shared_columns(table: Table) -> dict[str, str]:
         >>> list_shared_columns(Table(files="party{party}.csv", target="sick"))
         {'target': 'sick'}
     """
-    roles = ("target", "weight", "group", "time")
-    columns = {role: getattr(table, role) for role in roles}
+    columns = {
+        "target": table.target,
+        "weight": table.weight,
+        "group": table.group,
+        "time": table.time,
+    }
     return {role: name for role, name in columns.items() if name is not None}
 
 
@@ -85,22 +87,29 @@ def check_parties(scheme: Scheme) -> Iterator[Finding]:
             expected="`parallelism { features over party }`, and an axis `party`",
             depends_on=(("mesh",), ("parallelism",)),
         )
-    if table.key is None:
+
+
+def check_joined_tables(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects a partition and separate held-out files for tables joined by `key`."""
+    table = scheme.data
+    if not isinstance(table, Table) or table.key is None:
         return
-    # Joined rows support neither a partition nor separate held-out files. A fractional
-    # `held_out` is allowed.
-    for name, advice in (
-        ("partition", "remove it: every party must have every example"),
-        ("held_out", "use a fraction, such as 10 %"),
-    ):
-        if isinstance(getattr(table, name), str | Partition):
-            yield Finding(
-                "D165",
-                f"`{name}` cannot be used with tables that are joined by `key`",
-                ("data", name),
-                help=advice,
-                labels=((("data", "key"), "joined by this column"),),
-            )
+    if table.partition is not None:
+        yield _report_join_conflict(
+            "partition", "remove it: every party must have every example"
+        )
+    if isinstance(table.held_out, str):
+        yield _report_join_conflict("held_out", "use a fraction, such as 10 %")
+
+
+def _report_join_conflict(argument: str, advice: str) -> Finding:
+    return Finding(
+        "D165",
+        f"`{argument}` cannot be used with tables that are joined by `key`",
+        ("data", argument),
+        help=advice,
+        labels=((("data", "key"), "joined by this column"),),
+    )
 
 
 def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:
@@ -109,19 +118,17 @@ def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:
     if scheme.model is not None:
         return
     for axis, _ in iter_active_strategies(scheme, Features):
-        for other in scheme.parallelism:
-            if not isinstance(other.strategy, TOKEN_STRATEGIES):
-                continue
-            name = term_name(other.strategy)
+        for token_axis, strategy in iter_strategies(scheme, *TOKEN_STRATEGIES):
+            name = term_name(strategy)
             yield Finding(
                 "D115",
                 f"`features over {axis.name}` cannot be combined with "
-                f"`{name} over {other.axis}`: one needs an `mlp`, the other a "
+                f"`{name} over {token_axis.name}`: one needs an `mlp`, the other a "
                 "`transformer`",
                 ("parallelism", axis.name),
                 expected="`features` with `zero`, `tensor` and replicas",
-                help=f"use `zero` or replicas over `{other.axis}`",
-                labels=((("parallelism", other.axis), f"`{name}` here"),),
+                help=f"use `zero` or replicas over `{token_axis.name}`",
+                labels=((("parallelism", token_axis.name), f"`{name}` here"),),
             )
 
 

@@ -5,6 +5,7 @@ then either passes keys and values around a ring (`method = ring`) or reshards f
 tokens to heads and back (`method = all_to_all`).
 """
 
+import math
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import (
@@ -12,7 +13,7 @@ from diamond.dsl.legality.finding import (
     format_near_multiples,
     suggest_multiple,
 )
-from diamond.dsl.legality.timeline import iter_active_strategies, iter_strategies
+from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Sequence, Tensor
@@ -51,19 +52,19 @@ def check_token_count(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer) or not isinstance(scheme.data, Text):
         return
-    for axis, term in iter_active_strategies(scheme, Sequence):
+    for axis, sequence in iter_active_strategies(scheme, Sequence):
         # The ring gives each device an early and a late chunk, which balances the work
         # under a causal mask.
-        chunks = 2 * axis.size if term.method == "ring" else axis.size
-        if model.context % chunks:
-            per_device = "two on each" if term.method == "ring" else "one on each"
+        num_chunks = 2 * axis.size if sequence.method == "ring" else axis.size
+        if model.context % num_chunks:
+            per_device = "two on each" if sequence.method == "ring" else "one on each"
             yield Finding(
                 "D095",
-                f"`sequence(method = {term.method})` over `{axis.name}` needs to split "
-                f"{model.context} tokens into {chunks} equal chunks, {per_device} of "
-                f"{axis.size} devices",
+                f"`sequence(method = {sequence.method})` over `{axis.name}` needs to "
+                f"split {model.context} tokens into {num_chunks} equal chunks, "
+                f"{per_device} of {axis.size} devices",
                 ("parallelism", axis.name),
-                expected=suggest_multiple(model.context, chunks),
+                expected=suggest_multiple(model.context, num_chunks),
                 help=f"change `context` of the model, or the size of `{axis.name}`",
                 labels=(
                     (("model", "context"), f"{model.context} tokens"),
@@ -77,30 +78,34 @@ def check_head_count(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer):
         return
-    # A tensor axis shards the heads first, and the all-to-all splits the rest.
-    tensor_size, per_device = 1, ""
-    for tensor_axis, _ in iter_strategies(scheme, Tensor):
-        tensor_size = tensor_axis.size
-        per_device = f" per device of `{tensor_axis.name}`" if tensor_size > 1 else ""
-    head_counts = [("heads", "heads", model.heads)]
+    yield from _check_heads_split(scheme, "heads", model.heads, noun="heads")
     if model.kv_heads is not None and model.kv_heads != model.heads:
-        head_counts.append(("kv_heads", "key/value heads", model.kv_heads))
-    for axis, term in iter_active_strategies(scheme, Sequence):
-        if term.method != "all_to_all":
-            continue
-        for argument, noun, num_heads in head_counts:
-            device_heads, remainder = divmod(num_heads, tensor_size)
-            # A nonzero remainder is reported by `check_tensor_divisibility`.
-            if remainder or device_heads % axis.size == 0:
-                continue
+        yield from _check_heads_split(
+            scheme, "kv_heads", model.kv_heads, noun="key/value heads"
+        )
+
+
+def _check_heads_split(
+    scheme: Scheme, argument: str, num_heads: int, noun: str
+) -> Iterator[Finding]:
+    """Checks one kind of heads, whose number the model's `argument` sets."""
+    # A tensor axis shards the heads first, and the all-to-all splits the rest.
+    tensor_axes = [axis for axis, _ in iter_active_strategies(scheme, Tensor)]
+    tensor_size = math.prod(axis.size for axis in tensor_axes)
+    if num_heads % tensor_size:  # Reported by `check_tensor_divisibility`.
+        return
+    per_device = f" per device of `{tensor_axes[0].name}`" if tensor_axes else ""
+    for axis, sequence in iter_active_strategies(scheme, Sequence):
+        divisor = axis.size * tensor_size
+        if sequence.method == "all_to_all" and num_heads % divisor:
             yield Finding(
                 "D096",
                 f"`sequence(method = all_to_all)` over `{axis.name}` gives each of "
                 f"{axis.size} devices the same number of {noun}, but there are "
-                f"{device_heads}{per_device}",
+                f"{num_heads // tensor_size}{per_device}",
                 ("parallelism", axis.name),
-                expected=f"a multiple of {axis.size * tensor_size} {noun}, such as "
-                f"{format_near_multiples(num_heads, axis.size * tensor_size)}",
+                expected=f"a multiple of {divisor} {noun}, such as "
+                f"{format_near_multiples(num_heads, divisor)}",
                 help=f"change `{argument}` of the model, or use `method = ring`, "
                 "which does not split heads",
                 labels=(
@@ -115,8 +120,8 @@ def check_window(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer) or model.window is None:
         return
-    for axis, term in iter_active_strategies(scheme, Sequence):
-        if term.method == "ring":
+    for axis, sequence in iter_active_strategies(scheme, Sequence):
+        if sequence.method == "ring":
             yield Finding(
                 "D151",
                 f"`sequence(method = ring)` over `{axis.name}` does not support "

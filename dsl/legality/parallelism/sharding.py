@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, suggest_multiple
 from diamond.dsl.legality.timeline import (
+    iter_active_strategies,
     iter_phases,
     iter_strategies,
     sort_replicas,
 )
-from diamond.dsl.vocabulary.models import Mlp, Transformer
+from diamond.dsl.vocabulary.models import Mlp, Model, Transformer
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
@@ -160,28 +161,40 @@ def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
+# The units that `tensor` splits, by the model argument that sets their number.
+SHARDED_UNITS = {
+    "heads": "attention heads",
+    "kv_heads": "key/value heads",
+    "expansion": "hidden units of a feed-forward layer",
+    "width": "hidden units of a layer",
+}
+
+
+def _count_sharded_units(model: Model | None) -> dict[str, int]:
+    """Counts each kind of `SHARDED_UNITS` that a built-in model has."""
+    if isinstance(model, Mlp):
+        return {"width": model.width}
+    if not isinstance(model, Transformer):
+        return {}
+    counts = {
+        "heads": model.heads,
+        "expansion": max(1, round(model.width * model.expansion)),
+    }
+    if model.kv_heads not in (None, model.heads):
+        counts["kv_heads"] = model.kv_heads
+    return counts
+
+
 def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
     """Requires head counts and hidden widths to be divisible by the `tensor` axis."""
-    model = scheme.model
-    # Each entry is `(model argument to blame, size, description)`.
-    sizes: list[tuple[str, int, str]] = []
-    if isinstance(model, Transformer):
-        hidden = max(1, round(model.width * model.expansion))
-        units = f"the {hidden} hidden units of a feed-forward layer"
-        sizes.append(("heads", model.heads, f"the {model.heads} attention heads"))
-        sizes.append(("expansion", hidden, units))
-        if model.kv_heads not in (None, model.heads):
-            shared = f"the {model.kv_heads} key/value heads"
-            sizes.append(("kv_heads", model.kv_heads, shared))
-    elif isinstance(model, Mlp):
-        sizes = [("width", model.width, f"the {model.width} hidden units of a layer")]
     for axis, _ in iter_strategies(scheme, Tensor):
-        for name, count, description in sizes:
+        for name, count in _count_sharded_units(scheme.model).items():
             if count % axis.size:
                 yield Finding(
                     "D092",
-                    f"`tensor over {axis.name}` splits {description} over {axis.size} "
-                    f"devices, but {count} is not a multiple of {axis.size}",
+                    f"`tensor over {axis.name}` splits the {count} "
+                    f"{SHARDED_UNITS[name]} over {axis.size} devices, but {count} is "
+                    f"not a multiple of {axis.size}",
                     ("parallelism", axis.name),
                     expected=suggest_multiple(count, axis.size),
                     help=f"change `{name}` of the model, or the size of `{axis.name}`",
@@ -215,9 +228,9 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
 
 def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
     """Rejects ZeRO stages 1 and 2 if gradients are taken at stale parameters."""
-    for axis, zero in iter_strategies(scheme, Zero):
+    for axis, zero in iter_active_strategies(scheme, Zero):
         # Stage 3 gathers parameters before each use anyway, whatever their version.
-        if axis.size == 1 or zero.stage == 3:
+        if zero.stage == 3:
             continue
         alternative = f"`zero(stage = 3) over {axis.name}`"
         for phase, _ in iter_phases(scheme, *VERSIONED_RULES):

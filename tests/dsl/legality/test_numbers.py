@@ -21,7 +21,9 @@ from diamond.dsl.vocabulary import (
     Scheme,
     StaleSynchronous,
     TopK,
+    Train,
 )
+from diamond.dsl.vocabulary.phases import Epochs
 from tests.dsl.legality.clauses import axes, errors, form, then, warnings, when, who
 
 EVERY = set(range(1, 18))
@@ -167,3 +169,15 @@ def test_two_phase_is_fine_while_a_codec_does_not_gather() -> None:
     beside = axes(who(algorithm, compression=then(TopK(0.1), 101, NoCompression())))
     [finding] = check_legality(beside)
     assert finding.path == ("replicas", "a", "centralization", "1", "algorithm")
+
+
+def test_a_decay_within_its_warmup_is_rejected_in_a_run_of_epochs() -> None:
+    arguments = {
+        "init_value": 0.0,
+        "peak_value": 0.1,
+        "warmup_steps": 20,
+        "decay_steps": 10,
+    }
+    schedule = Call("warmup_cosine_decay_schedule", tuple(arguments.items()))
+    train = Train(steps=Epochs(3), optimizer=Call("sgd", (("lr", schedule),)))
+    assert errors(Scheme("a", train=train)) == ["D058"]

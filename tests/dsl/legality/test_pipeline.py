@@ -8,7 +8,7 @@ import pytest
 from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.parallelism.pipeline import (
+from diamond.dsl.legality.parallelism.pipeline_module import (
     ModuleParts,
     check_module_parts,
     report_call_mismatch,
@@ -49,8 +49,8 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
     odd = ModuleParts(
         "Net",
         blocks=(BLOCK, BLOCK, ODD),
-        shared=(("embed/table", "blocks/0/table"),),
-        outside=("scale",),
+        tied_paths=(("embed/table", "blocks/0/table"),),
+        stray_paths=("scale",),
     )
     found = [
         *check_module_parts(scheme, odd),
@@ -79,7 +79,7 @@ def codes(parts: ModuleParts, text: str = ALONE) -> list[str]:
         (ModuleParts("Net", blocks=(*(BLOCK,) * 3, ODD)), ["D124"]),
         (ModuleParts("Net", blocks=(*(BLOCK,) * 3, BLOCK[:1])), ["D124"]),
         (ModuleParts("Net", ("`Net` has no `head`",)), ["D123"]),
-        (ModuleParts("Net", blocks=(BLOCK,) * 4, outside=("scale",)), ["D123"]),
+        (ModuleParts("Net", blocks=(BLOCK,) * 4, stray_paths=("scale",)), ["D123"]),
     ],
 )
 def test_codes(parts: ModuleParts, expected: list[str]) -> None:

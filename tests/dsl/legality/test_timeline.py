@@ -176,7 +176,7 @@ def test_segments_share_no_step_and_leave_none_out() -> None:
         (5, 7),
         (7, None),
     ]
-    assert [[part.index for part in one.phases] for one in laid] == [
+    assert [[int(part.path[-1]) for part in one.phases.values()] for one in laid] == [
         [0, 0],
         [0, 1],
         [1, 1],
@@ -189,7 +189,6 @@ def test_pairs_of_segments_are_those_that_overlap() -> None:
         when(then(SYNC, 5, SYNC, 5, SYNC)), when(then(SYNC, 7, SYNC, 3, SYNC))
     )
     pairs = [
-        (outer.start, inner.start)
-        for outer, inner in iter_nested_segments(scheme, "consistency")
+        (outer.start, inner.start) for outer, inner in iter_nested_segments(scheme)
     ]
     assert pairs == [(0, 0), (5, 0), (5, 7), (10, 10)]

@@ -1,0 +1,166 @@
+"""Legality rules for settings that refer to a model's layers and tensors.
+
+`local(fragments = P)` exchanges the model in P groups of layers, and a codec's
+`exclude` patterns select tensors by path. The layers of a built-in model can be counted
+from the scheme alone. `check_tensors` covers any model, once it is built.
+"""
+
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.legality.finding import (
+    Finding,
+    PathLabel,
+    format_names,
+)
+from diamond.dsl.legality.timeline import (
+    ClausePhase,
+    iter_phases,
+    iter_zero_codecs,
+)
+from diamond.dsl.vocabulary.compression import Compression
+from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet
+from diamond.dsl.vocabulary.plugins import PluginModel
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.tables import term_name
+
+# Bounds the linear search for a fragment count to suggest.
+MAX_SUGGESTED_FRAGMENTS = 1000
+MAX_LAYERS_SHOWN = 8
+
+
+def get_layer_name(path: str) -> str:
+    """Returns the layer that a `/`-separated parameter path belongs to.
+
+    Repeated layers are numbered (`blocks/0`, `block_3`), so the layer is the prefix up
+    to the first component with a digit. Without a digit, it is the first component.
+
+    Example:
+        >>> get_layer_name("blocks/0/mlp/w"), get_layer_name("head/w")
+        ('blocks/0', 'head')
+    """
+    names = path.split("/")
+    for depth, name in enumerate(names, start=1):
+        if any(letter.isdigit() for letter in name):
+            return "/".join(names[:depth])
+    return names[0]
+
+
+class LayerCount(NamedTuple):
+    """The layers of a built-in model, which are the units that fragments consist of.
+
+    Attributes:
+        depth_argument: Model argument to raise for more layers.
+        total: Number of layers.
+        description: Breakdown of `total`, for error messages.
+    """
+
+    depth_argument: str
+    total: int
+    description: str
+
+
+def count_layers(model: Model) -> LayerCount:
+    """Counts the layers of a built-in model without building it.
+
+    The count must match the number of distinct `get_layer_name`s of its parameters.
+
+    Example:
+        >>> count_layers(Mlp(layers=3)).total
+        4
+    """
+    if isinstance(model, Mlp):
+        if model.norm != "none":
+            text = f"{model.layers} hidden layers, their norms and the head"
+            return LayerCount("layers", 2 * model.layers + 1, text)
+        text = f"{model.layers} hidden layers and the head"
+        return LayerCount("layers", model.layers + 1, text)
+    if isinstance(model, ConvNet):
+        if model.norm != "none":
+            text = f"{model.stages} stages, their norms, the dense layer and the head"
+            return LayerCount("stages", 2 * model.stages + 2, text)
+        text = f"{model.stages} stages, the dense layer and the head"
+        return LayerCount("stages", model.stages + 2, text)
+    if isinstance(model, ResNet):
+        num_blocks = model.stages * model.blocks
+        text = f"{num_blocks} blocks, the first layer and the head"
+        return LayerCount("blocks", num_blocks + 2, text)
+    assert not isinstance(model, PluginModel)
+    if model.positions == "learned":
+        text = f"{model.layers} blocks, embedding, positions, norm and head"
+        return LayerCount("layers", model.layers + 4, text)
+    text = f"{model.layers} blocks, embedding, norm and head"
+    return LayerCount("layers", model.layers + 3, text)
+
+
+def check_fragment_counts(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a built-in model to have at least as many layers as fragments."""
+    if scheme.model is not None:
+        count = count_layers(scheme.model)
+        caption = f"{count.total} layers: {count.description}"
+        label = (("model", count.depth_argument), caption)
+        advice = f", or raise `{count.depth_argument}` of `model`"
+        yield from _check_fragments_fit(scheme, count.total, advice, label)
+
+
+def _check_fragments_fit(
+    scheme: Scheme, num_layers: int, advice: str, *labels: PathLabel
+) -> Iterator[Finding]:
+    """Yields a finding for each rule with more fragments than the model has layers."""
+    for phase, rule in iter_phases(scheme, Local):
+        if rule.fragments <= num_layers:
+            continue
+        # Suggest the largest count that fits the model and divides the period.
+        counts = range(min(num_layers, rule.every, MAX_SUGGESTED_FRAGMENTS), 0, -1)
+        suggestion = next(count for count in counts if rule.every % count == 0)
+        yield Finding(
+            "D087",
+            f"`fragments = {rule.fragments}` over `{phase.axis}`, but the model has "
+            f"only {format_count(num_layers, 'layer')}",
+            (*phase.path, "fragments"),
+            expected=f"at most {num_layers}",
+            help=f"write `fragments = {suggestion}`{advice}",
+            labels=labels,
+        )
+
+
+def check_tensors(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
+    """Checks `fragments` and codec `exclude` patterns against a built model.
+
+    Args:
+        scheme: Scheme to check.
+        paths: `/`-joined paths of all model parameters.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Axis, Int8, Replicas
+        >>> site = Replicas("site", compression=Int8(exclude=("hed/*",)))
+        >>> scheme = Scheme("a", mesh=(Axis("site", 2),), replicas=(site,))
+        >>> [finding] = check_tensors(scheme, ["hidden/w", "head/w"])
+        >>> finding.code, finding.path
+        ('D088', ('replicas', 'site', 'compression', 'exclude', '0'))
+    """
+    layers = tuple(dict.fromkeys(map(get_layer_name, paths)))
+    advice = f"; its layers are {format_names(layers, MAX_LAYERS_SHOWN)}"
+    yield from _check_fragments_fit(scheme, len(layers), advice)
+    for phase, _ in iter_phases(scheme, Compression):
+        yield from _check_exclusions(phase, paths)
+    for _axis, phase in iter_zero_codecs(scheme):
+        yield from _check_exclusions(phase, paths)
+
+
+def _check_exclusions(phase: ClausePhase, paths: Sequence[str]) -> Iterator[Finding]:
+    """Requires each `exclude` pattern of a codec to match a tensor."""
+    for index, pattern in enumerate(getattr(phase.term, "exclude", ())):
+        if not any(fnmatchcase(path, pattern) for path in paths):
+            yield Finding(
+                "D088",
+                f"`exclude` of `{term_name(phase.term)}` over `{phase.axis}`: "
+                f'"{pattern}" matches no tensor of the model',
+                (*phase.path, "exclude", str(index)),
+                expected="a glob that matches tensor names, such as `*/bias` or "
+                "`head/*`",
+                help=f"names are {format_names(paths, similar_to=pattern)}",
+            )

@@ -1,0 +1,179 @@
+"""Legality rules for pipelining a user-defined module.
+
+A pipeline distributes a model's blocks over *stages*, one per index of a mesh axis. To
+be split in this way, a module must consist of `embed`, a list of identical `blocks`,
+and `head`. The runtime calls these rules once it has built the module.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from diamond.dsl.legality.finding import (
+    USE_ZERO_ADVICE,
+    Finding,
+    SchemePath,
+)
+from diamond.dsl.legality.parallelism.pipeline import (
+    label_stages,
+    report_stage_conflict,
+    report_uneven_blocks,
+)
+from diamond.dsl.legality.timeline import iter_active_strategies
+from diamond.dsl.vocabulary.parallelism import Features, Pipeline, Sequence, Tensor
+from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.dsl.vocabulary.tables import term_name
+
+EXPECTED_CALL = "head(blocks[-1](.. blocks[0](embed(x))))"
+
+
+class ModuleParts(NamedTuple):
+    """A JAX-free summary of a user-defined module's structure.
+
+    Attributes:
+        name: Class name of the module.
+        missing_parts: Problems with `embed`, `blocks` or `head`, as phrases.
+        blocks: For each block, the `(path, array type)` of each parameter.
+        tied_paths: Pairs of paths that alias one parameter, at least one of them in a
+            block.
+        stray_paths: Paths of parameters that belong to none of the three parts.
+    """
+
+    name: str
+    missing_parts: tuple[str, ...] = ()
+    blocks: tuple[tuple[tuple[str, str], ...], ...] = ()
+    tied_paths: tuple[tuple[str, str], ...] = ()
+    stray_paths: tuple[str, ...] = ()
+
+
+def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
+    """Checks that a user-defined module can be split into pipeline stages.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Parallel
+        >>> scheme = Scheme(
+        ...     "a",
+        ...     mesh=(Axis("stage", 2),),
+        ...     parallelism=(Parallel(Pipeline(), "stage"),),
+        ... )
+        >>> [finding] = check_module_parts(scheme, ModuleParts("Net", blocks=((),) * 3))
+        >>> finding.code, finding.expected
+        ('D101', 'a multiple of 2, such as 2 or 4')
+    """
+    for axis, pipeline in iter_active_strategies(scheme, Pipeline):
+        yield from _check_other_strategies(scheme, axis)
+        yield from _check_parts(parts, axis)
+        yield from _check_equal_blocks(parts, axis)
+        num_blocks = len(parts.blocks)
+        if not parts.missing_parts and num_blocks % (axis.size * pipeline.chunks):
+            advice = f"change `blocks` of `{parts.name}`, or the size of `{axis.name}`"
+            yield report_uneven_blocks(axis, pipeline, num_blocks, advice)
+
+
+def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
+    """Rejects strategies that need the sharding-aware layers of built-in models."""
+    for sharding_axis, strategy in iter_active_strategies(
+        scheme, Tensor, Sequence, Features
+    ):
+        yield report_stage_conflict(
+            axis,
+            ("parallelism", sharding_axis.name),
+            f"`{term_name(strategy)}`",
+            "the layers of your model do not support sharding",
+            "`zero` or replicas",
+        )
+
+
+def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
+    """Requires all three parts, with no stray parameters and none tied to a block."""
+    strategy = f"`pipeline over {axis.name}`"
+    name = parts.name
+    if parts.missing_parts:
+        yield _report_bad_module(
+            axis,
+            f"{strategy} splits your model into `embed`, `blocks` and `head`, but "
+            f"{'; '.join(parts.missing_parts)}",
+            "a list `blocks` of identical modules between `embed` and `head`, and the "
+            f"call `{EXPECTED_CALL}`",
+            f"give the parts of `{name}` these names, or {USE_ZERO_ADVICE}",
+        )
+    if parts.tied_paths:
+        first, second = parts.tied_paths[0]
+        yield _report_bad_module(
+            axis,
+            f"`{first}` and `{second}` of `{name}` are the same parameter, but "
+            f"{strategy} would put it on several stages",
+            "blocks that share no parameters",
+            f"share parameters only between `embed` and `head`, or {USE_ZERO_ADVICE}",
+        )
+    if parts.stray_paths:
+        yield _report_bad_module(
+            axis,
+            f"`{parts.stray_paths[0]}` of `{name}` is outside the parts that "
+            f"{strategy} splits",
+            "all parameters in `embed`, `blocks` or `head`",
+            f"move it into one of them, or {USE_ZERO_ADVICE}",
+        )
+
+
+def _check_equal_blocks(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
+    """Reports the first block whose parameter names or types differ from block 0.
+
+    Blocks are stacked into one array per parameter and run by the same traced code.
+    """
+    for index, block in enumerate(parts.blocks):
+        first_types, types = dict(parts.blocks[0]), dict(block)
+        for path in sorted({*first_types, *types}):
+            expected = first_types.get(path, "missing")
+            actual = types.get(path, "missing")
+            if actual != expected:
+                yield report_unequal_blocks(
+                    axis,
+                    f"`blocks/0/{path}` of `{parts.name}` is {expected}, but "
+                    f"`blocks/{index}/{path}` is {actual}",
+                )
+                return
+
+
+def report_unequal_blocks(axis: Axis, message: str) -> Finding:
+    """Returns the error about blocks that differ in more than parameter values."""
+    expected = "identical blocks that preserve the shape of their input"
+    advice = "move the differences to `embed` or `head`"
+    return _report_bad_module(axis, message, expected, advice, code="D124")
+
+
+def report_call_mismatch(axis: Axis, name: str, reason: str) -> Finding:
+    """Returns the error about a module that does more than call its parts in order."""
+    return _report_bad_module(
+        axis,
+        f"`{name}` does not compute `{EXPECTED_CALL}`, which "
+        f"`pipeline over {axis.name}` requires: {reason}",
+        f"a model that computes `{EXPECTED_CALL}`",
+        "move all other computation into `embed`, `blocks` or `head`; blocks may only "
+        "differ in their parameters",
+    )
+
+
+def report_unsupported_loss(axis: Axis, action: str) -> Finding:
+    """Returns the error about a loss that needs more than the model's output.
+
+    Args:
+        axis: Mesh axis of the pipeline.
+        action: Verb phrase for the offending use, e.g. "reads `head` of the model".
+    """
+    return _report_bad_module(
+        axis,
+        f"your loss {action}, but with `pipeline over {axis.name}` the last stage "
+        "only has the model's output",
+        expected="a loss that calls the model once and only uses its output",
+        advice="replace parameter penalties with the optimizer's `weight_decay`, or "
+        "use `zero`",
+        code="D125",
+    )
+
+
+def _report_bad_module(
+    axis: Axis, message: str, expected: str, advice: str, code: str = "D123"
+) -> Finding:
+    """Returns an error about user-defined code, located at the pipeline strategy."""
+    path: SchemePath = ("parallelism", axis.name)
+    return Finding(code, message, path, expected, advice, (label_stages(axis),))
