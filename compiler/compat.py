@@ -8,7 +8,7 @@ functions that need them, so a change in one cannot break unrelated features.
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import jax
 from jax.extend import core
@@ -29,7 +29,7 @@ def make_mesh(
     )
 
 
-def make_abstract_mesh(axes: dict[str, int]) -> AbstractMesh:
+def make_abstract_mesh(axis_sizes: dict[str, int]) -> AbstractMesh:
     """Returns a device-free mesh for tracing, given a map of axis names to sizes."""
     from jax._src import xla_bridge
 
@@ -39,9 +39,12 @@ def make_abstract_mesh(axes: dict[str, int]) -> AbstractMesh:
         # JAX's tracing caches are keyed by the mesh, including its kind of device. With
         # the real kind, compiling a step reuses the operations traced for its plan.
         device = Mesh(jax.devices()[:1], ("device",)).abstract_mesh.abstract_device
-    types = (AxisType.Auto,) * len(axes)
+    axis_types = (AxisType.Auto,) * len(axis_sizes)
     return AbstractMesh(
-        tuple(axes.values()), tuple(axes), axis_types=types, abstract_device=device
+        tuple(axis_sizes.values()),
+        tuple(axis_sizes),
+        axis_types=axis_types,
+        abstract_device=device,
     )
 
 
@@ -51,11 +54,15 @@ def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
     Custom differentiation rules are not included.
     """
     for value in equation.params.values():
-        for item in value if isinstance(value, tuple | list) else (value,):
-            if isinstance(item, JAXPR_TYPES):
-                jaxpr: Any = item
-                # Unwrap a `ClosedJaxpr`.
-                yield getattr(jaxpr, "jaxpr", jaxpr)
+        candidates = value if isinstance(value, tuple | list) else (value,)
+        for candidate in candidates:
+            if isinstance(candidate, JAXPR_TYPES):
+                yield unwrap_jaxpr(candidate)
+
+
+def unwrap_jaxpr(jaxpr: Any) -> core.Jaxpr:
+    """Returns the `Jaxpr` inside a `ClosedJaxpr`, or a `Jaxpr` itself."""
+    return cast(core.Jaxpr, getattr(jaxpr, "jaxpr", jaxpr))
 
 
 def run_jaxpr(jaxpr: core.Jaxpr, arguments: Sequence[Any]) -> Sequence[Any]:
@@ -89,8 +96,8 @@ def count_scan_operands(params: Mapping[str, Any]) -> tuple[int, int]:
     if "ft_in" not in params:
         return params["num_consts"], params["num_carry"]
     # JAX 0.12 stores trees of constants, carries and scanned inputs instead of counts.
-    constants, carried, _ = (len(part) for part in params["ft_in"].unpack())
-    return constants, carried
+    consts, carry, _ = params["ft_in"].unpack()
+    return len(consts), len(carry)
 
 
 def get_compiler_options() -> dict[str, Any]:
@@ -100,8 +107,8 @@ def get_compiler_options() -> dict[str, Any]:
         # rematerialized code. CSE then undoes the rematerialization, so gathered
         # parameters and activations stay in memory. The second pass crashes the process
         # when it hoists a tiny microbatch loop that contains a barrier.
-        passes = "cse_barrier_expander,small-while-loop-hoisting"
-        return {"xla_disable_hlo_passes": passes}
+        disabled_passes = "cse_barrier_expander,small-while-loop-hoisting"
+        return {"xla_disable_hlo_passes": disabled_passes}
     if jax.default_backend() == "gpu":
         # Start collectives early and await them late, which is not XLA's default.
         return LATENCY_HIDING
@@ -109,7 +116,10 @@ def get_compiler_options() -> dict[str, Any]:
 
 
 def find_processes(
-    coordinator: str | None, num_processes: int | None, rank: int | None, timeout: int
+    coordinator: str | None,
+    num_processes: int | None,
+    rank: int | None,
+    timeout_seconds: int,
 ) -> tuple[str, int, int]:
     """Auto-detects missing cluster settings as `jax.distributed.initialize` would.
 
@@ -117,7 +127,7 @@ def find_processes(
         coordinator: The coordinator's `host:port`, or None to detect it.
         num_processes: Number of processes in the job, or None to detect it.
         rank: Index of this process, or None to detect it.
-        timeout: Time limit for the detection, in seconds.
+        timeout_seconds: Time limit for the detection.
 
     Returns:
         `(coordinator, num_processes, rank)` with every value filled in.
@@ -131,7 +141,7 @@ def find_processes(
     address = coordinator or os.environ.get("JAX_COORDINATOR_ADDRESS")
     # The empty list skips detection of local device IDs, which is left to JAX.
     address, num_processes, rank, _ = detect(
-        address, num_processes, rank, [], None, timeout
+        address, num_processes, rank, [], None, timeout_seconds
     )
     if address is None or num_processes is None or rank is None:
         raise ValueError("jax does not find them")

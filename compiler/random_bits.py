@@ -54,7 +54,7 @@ def make_seed(*words: int) -> int:
     # NumPy arrays wrap around silently, whereas scalars warn about overflow.
     seed = np.zeros(1, np.uint32)
     for word in words:
-        seed = _mix(seed + np.uint32(word % _MODULUS))
+        seed = _hash_words(seed + np.uint32(word % _MODULUS))
     return int(seed[0])
 
 
@@ -65,7 +65,7 @@ def fold_in(seed: int | jax.Array, word: int | jax.Array) -> jax.Array:
         >>> int(fold_in(make_seed(7), 2)) == make_seed(7, 2)
         True
     """
-    return _mix(_to_uint32(seed) + _to_uint32(word))
+    return _hash_words(_to_uint32(seed) + _to_uint32(word))
 
 
 def make_key(
@@ -83,7 +83,7 @@ def make_key(
 def bits(key: jax.Array, shape: int | tuple[int, ...]) -> jax.Array:
     """Samples uniformly distributed `uint32` values of the given shape."""
     size = shape if isinstance(shape, int) else math.prod(shape)
-    return _bits_at(key, jnp.arange(size, dtype=jnp.uint32)).reshape(shape)
+    return _hash_positions(key, jnp.arange(size, dtype=jnp.uint32)).reshape(shape)
 
 
 def uniform(key: jax.Array, shape: int | tuple[int, ...]) -> jax.Array:
@@ -110,7 +110,7 @@ def uniform_at(key: jax.Array, positions: jax.Array) -> jax.Array:
         >>> bool(uniform_at(key, jnp.uint32(7)) == uniform(key, 9)[7])
         True
     """
-    return _to_unit_interval(_bits_at(key, positions))
+    return _to_unit_interval(_hash_positions(key, positions))
 
 
 def _to_unit_interval(words: jax.Array) -> jax.Array:
@@ -119,8 +119,8 @@ def _to_unit_interval(words: jax.Array) -> jax.Array:
     return samples
 
 
-def _bits_at(key: jax.Array, positions: jax.Array) -> jax.Array:
-    words: jax.Array = _mix((positions * jnp.uint32(_GOLDEN_RATIO)) ^ key)
+def _hash_positions(key: jax.Array, positions: jax.Array) -> jax.Array:
+    words: jax.Array = _hash_words((positions * jnp.uint32(_GOLDEN_RATIO)) ^ key)
     return words
 
 
@@ -131,9 +131,9 @@ def _to_uint32(number: int | jax.Array) -> jax.Array:
     return jnp.asarray(number).astype(jnp.uint32)
 
 
-def _mix(h: _Words) -> _Words:
+def _hash_words(words: _Words) -> _Words:
     """Applies the lowbias32 hash elementwise to a JAX or NumPy `uint32` array."""
-    h = (h ^ (h >> 16)) * np.uint32(0x7FEB352D)
-    h = (h ^ (h >> 15)) * np.uint32(0x846CA68B)
-    h ^= h >> 16
-    return h
+    words = (words ^ (words >> 16)) * np.uint32(0x7FEB352D)
+    words = (words ^ (words >> 15)) * np.uint32(0x846CA68B)
+    words ^= words >> 16
+    return words

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend import core
 
-from diamond.compiler.compat import count_scan_operands
+from diamond.compiler.compat import count_scan_operands, unwrap_jaxpr
 
 
 def _split_names(text: str) -> frozenset[str]:
@@ -58,14 +58,14 @@ class AbstractValue(NamedTuple):
     Attributes:
         expr_id: Interned ID of the expression that computes the array. Elementwise
             expressions get the same ID at any shape.
-        leaf: Pytree leaf index of the parameter that the array derives from, or None if
-            it depends on no parameter.
+        param_index: Pytree leaf index of the parameter that the array derives from, or
+            None if it depends on no parameter.
         is_uniform: Whether all elements are known to be equal, e.g. a broadcast scalar.
         violation: Reason why the computation is not elementwise, or None if it is.
     """
 
     expr_id: int
-    leaf: int | None = None
+    param_index: int | None = None
     is_uniform: bool = False
     violation: str | None = None
 
@@ -101,19 +101,19 @@ class ElementwiseAnalyzer:
             >>> function = jax.make_jaxpr(lambda x: (x / 2, x / x.sum()))(np.ones(4))
             >>> analyzer = ElementwiseAnalyzer()
             >>> outputs = analyzer.interpret(
-            ...     function, [AbstractValue(analyzer.intern("x"), leaf=0)]
+            ...     function, [AbstractValue(analyzer.intern("x"), param_index=0)]
             ... )
             >>> [value.violation for value in outputs]
             [None, 'it takes `reduce_sum` over whole parameters, as norms do']
         """
-        jaxpr = getattr(function, "jaxpr", function)
-        constants = map(self._abstract_constant, getattr(function, "consts", ()))
+        jaxpr = unwrap_jaxpr(function)
+        constants = map(self._interpret_constant, getattr(function, "consts", ()))
         env = dict(zip(jaxpr.constvars, constants, strict=True))
         env.update(zip(jaxpr.invars, inputs, strict=True))
 
         def look_up(atom: Any) -> AbstractValue:
             is_literal = isinstance(atom, core.Literal)
-            return self._abstract_constant(atom.val) if is_literal else env[atom]
+            return self._interpret_constant(atom.val) if is_literal else env[atom]
 
         for equation in jaxpr.eqns:
             outputs = self._interpret_equation(
@@ -122,7 +122,7 @@ class ElementwiseAnalyzer:
             env.update(zip(equation.outvars, outputs, strict=True))
         return [look_up(atom) for atom in jaxpr.outvars]
 
-    def _abstract_constant(self, value: Any) -> AbstractValue:
+    def _interpret_constant(self, value: Any) -> AbstractValue:
         """Returns the abstract value of a constant, identified by dtype and bytes."""
         dtype = getattr(value, "dtype", type(value))
         is_numpy_dtype = isinstance(dtype, np.dtype | type)  # False for PRNG keys.
@@ -137,36 +137,46 @@ class ElementwiseAnalyzer:
         """Returns the abstract result of applying `operation` elementwise."""
         expr_id = self.intern(operation, *(value.expr_id for value in inputs))
         violations = [value.violation for value in inputs if value.violation]
-        leaves = {value.leaf for value in inputs if value.leaf is not None}
+        param_indices = {
+            value.param_index for value in inputs if value.param_index is not None
+        }
         violation = None
         if violations:
             violation = violations[0]
-        elif len(leaves) > 1:
+        elif len(param_indices) > 1:
             violation = MIXES_PARAMETERS
         # A non-uniform operand that derives from no parameter, such as noise, would
         # line up differently with a shard than with the full array.
-        elif leaves and any(v.leaf is None and not v.is_uniform for v in inputs):
+        elif param_indices and any(
+            value.param_index is None and not value.is_uniform for value in inputs
+        ):
             violation = DEPENDS_ON_POSITION
         is_uniform = all(value.is_uniform for value in inputs)
-        return AbstractValue(expr_id, min(leaves, default=None), is_uniform, violation)
+        return AbstractValue(
+            expr_id, min(param_indices, default=None), is_uniform, violation
+        )
 
     def _interpret_equation(
-        self, equation: Any, inputs: list[AbstractValue]
+        self, equation: core.JaxprEqn, inputs: list[AbstractValue]
     ) -> list[AbstractValue]:
         """Returns the abstract outputs of a single jaxpr equation."""
         name, params = equation.primitive.name, equation.params
         if name == "cond":
             # Treat `cond` like `select`: each output depends on the branch index, which
             # is the first input, and on that output of every branch.
-            branches = [self.interpret(b, inputs[1:]) for b in params["branches"]]
+            branches = [
+                self.interpret(branch, inputs[1:]) for branch in params["branches"]
+            ]
             return [
                 self._combine(name, [inputs[0], *outputs])
                 for outputs in zip(*branches, strict=True)
             ]
-        if name in ("scan", "while"):
-            return self._interpret_loop(equation, inputs)
+        if name == "scan":
+            return self._interpret_scan(equation, inputs)
+        if name == "while":
+            return self._interpret_while(equation, inputs)
         if name in _CALLS:
-            inner = next(v for k, v in params.items() if k.endswith("jaxpr"))
+            inner = next(params[key] for key in params if key.endswith("jaxpr"))
             return self.interpret(inner, inputs)
         if name in _IDENTITIES or _is_no_op(equation, inputs):
             return inputs
@@ -174,7 +184,7 @@ class ElementwiseAnalyzer:
         is_elementwise = name in _ELEMENTWISE
         for index, var in enumerate(equation.outvars):
             value = self._combine((name, str(sorted(params.items())), index), inputs)
-            if value.leaf is None:
+            if value.param_index is None:
                 # Any primitive is allowed on parameter-independent values, e.g. in a
                 # learning rate schedule. Only uniformity matters for them.
                 is_uniform = is_elementwise and value.is_uniform
@@ -184,84 +194,99 @@ class ElementwiseAnalyzer:
             outputs.append(value)
         return outputs
 
-    def _interpret_loop(
-        self, equation: Any, inputs: list[AbstractValue]
+    def _interpret_scan(
+        self, equation: core.JaxprEqn, inputs: list[AbstractValue]
     ) -> list[AbstractValue]:
-        """Returns the abstract outputs of a `scan` or `while` equation.
+        """Interprets a `scan`, whose inputs are `[*consts, *carry, *xs]`."""
+        num_consts, num_carry = count_scan_operands(equation.params)
+        xs_start = num_consts + num_carry
+        consts, carry = inputs[:num_consts], inputs[num_consts:xs_start]
+        xs = list(map(_take_row, inputs[xs_start:], equation.invars[xs_start:]))
+        carry, outputs = self._find_fixed_point(
+            "scan", equation.params["jaxpr"], consts, carry, xs
+        )
+        ys = map(_stack_rows, outputs[num_carry:], equation.outvars[num_carry:])
+        loop = ("scan", equation.params["length"], equation.params["reverse"])
+        return self._identify_results(loop, [*carry, *ys], [*inputs, *outputs])
 
-        The inputs are laid out as `[*cond_consts, *body_consts, *carry, *xs]`. Only
-        `while` has `cond_consts`, and only `scan` has `xs`.
+    def _interpret_while(
+        self, equation: core.JaxprEqn, inputs: list[AbstractValue]
+    ) -> list[AbstractValue]:
+        """Interprets a `while`, whose inputs are `[*cond_consts, *consts, *carry]`."""
+        params = equation.params
+        consts_start = params["cond_nconsts"]
+        carry_start = consts_start + params["body_nconsts"]
+        consts, carry = inputs[consts_start:carry_start], inputs[carry_start:]
+        carry, outputs = self._find_fixed_point(
+            "while", params["body_jaxpr"], consts, carry
+        )
+        # The trip count, and hence every result, depends on the condition.
+        [condition] = self.interpret(
+            params["cond_jaxpr"], inputs[:consts_start] + carry
+        )
+        results = [self._combine("while", [value, condition]) for value in carry]
+        return self._identify_results("while", results, [*inputs, *outputs])
+
+    def _find_fixed_point(
+        self,
+        primitive: str,
+        body: Any,
+        consts: list[AbstractValue],
+        carry: list[AbstractValue],
+        xs: Sequence[AbstractValue] = (),
+    ) -> tuple[list[AbstractValue], list[AbstractValue]]:
+        """Iterates a loop body, and returns the stable carry and the body's outputs.
+
+        This terminates because dependencies only grow and are finite. Expression IDs
+        would never converge, so each carry slot has a placeholder instead.
         """
-        name, params = equation.primitive.name, equation.params
-        if name == "scan":
-            num_cond_consts = 0
-            body = params["jaxpr"]
-            num_consts, num_carry = count_scan_operands(params)
-        else:
-            num_cond_consts, body = params["cond_nconsts"], params["body_jaxpr"]
-            num_consts = params["body_nconsts"]
-            num_carry = len(inputs) - num_cond_consts - num_consts
-        carry_start = num_cond_consts + num_consts
-        constants = inputs[num_cond_consts:carry_start]
-        xs = []
-        xs_start = carry_start + num_carry
-        for value, var in zip(
-            inputs[xs_start:], equation.invars[xs_start:], strict=True
-        ):
-            if value.leaf is None:
-                is_uniform = value.is_uniform or math.prod(var.aval.shape[1:]) == 1
-                xs.append(value._replace(is_uniform=is_uniform))
-            else:
-                # Scanning over a parameter lets each row affect the following rows.
-                xs.append(_mark_reduction(value, name))
-
-        # Iterate the body to a fixed point of all fields but `expr_id`. This terminates
-        # because dependencies only grow and are finite. Expression IDs would never
-        # converge, so each pass replaces them with a placeholder per carry slot.
-        carry = inputs[carry_start:xs_start]
+        carry = self._reset_ids(primitive, carry)
         while True:
-            carry_in = [
-                value._replace(expr_id=self.intern(name, index))
-                for index, value in enumerate(carry)
-            ]
-            outputs = self.interpret(body, [*constants, *carry_in, *xs])
-            pairs = zip(carry_in, outputs[:num_carry], strict=True)
-            carry = [self._combine(name, pair) for pair in pairs]
-            if _erase_ids(carry) == _erase_ids(carry_in):
-                break
-        if name == "while":
-            # The trip count, and hence every result, depends on the condition.
-            condition = self.interpret(
-                params["cond_jaxpr"], [*inputs[:num_cond_consts], *carry_in]
+            outputs = self.interpret(body, [*consts, *carry, *xs])
+            pairs = zip(carry, outputs[: len(carry)], strict=True)
+            next_carry = self._reset_ids(
+                primitive, [self._combine(primitive, pair) for pair in pairs]
             )
-            carry = [self._combine(name, [value, *condition]) for value in carry]
-        ys = [
-            value if value.leaf is None else _mark_reduction(value, name)
-            for value in outputs[num_carry:]
+            if next_carry == carry:
+                return carry, outputs
+            carry = next_carry
+
+    def _reset_ids(
+        self, primitive: str, carry: list[AbstractValue]
+    ) -> list[AbstractValue]:
+        return [
+            value._replace(expr_id=self.intern(primitive, index))
+            for index, value in enumerate(carry)
         ]
 
-        # A result's ID must identify the entire loop: its inputs and its body, which is
-        # represented by the IDs of the body's outputs.
-        loop = params.get("length"), params.get("reverse")
-        expr_ids = [value.expr_id for value in (*inputs, *outputs)]
-        results = []
-        for index, (value, var) in enumerate(
-            zip([*carry, *ys], equation.outvars, strict=True)
-        ):
-            # The rows of a stacked output may differ, even if each is uniform.
-            is_uniform = index < num_carry or _has_one_element(var)
-            results.append(
-                value._replace(
-                    expr_id=self.intern(name, loop, index, value.expr_id, *expr_ids),
-                    is_uniform=value.is_uniform and is_uniform,
-                )
-            )
-        return results
+    def _identify_results(
+        self, loop: Hashable, results: list[AbstractValue], sources: list[AbstractValue]
+    ) -> list[AbstractValue]:
+        """Gives each result of a loop an ID that identifies the entire loop.
+
+        `sources` are the loop's inputs and its body's outputs, standing for the body.
+        """
+        loop_id = self.intern(loop, *(value.expr_id for value in sources))
+        return [
+            value._replace(expr_id=self.intern(loop_id, index, value.expr_id))
+            for index, value in enumerate(results)
+        ]
 
 
-def _erase_ids(values: Sequence[AbstractValue]) -> list[AbstractValue]:
-    """Zeroes `expr_id`, so that values can be compared by their other fields."""
-    return [value._replace(expr_id=0) for value in values]
+def _take_row(value: AbstractValue, var: Any) -> AbstractValue:
+    """Returns the abstract value of one row of a scanned input."""
+    if value.param_index is not None:
+        # Scanning over a parameter lets each row affect the following rows.
+        return _mark_reduction(value, "scan")
+    row_size = math.prod(var.aval.shape[1:])
+    return value._replace(is_uniform=value.is_uniform or row_size == 1)
+
+
+def _stack_rows(row: AbstractValue, var: Any) -> AbstractValue:
+    """Returns the abstract value of a stacked output of a `scan`."""
+    # The rows may differ, even if each is uniform.
+    stacked = row._replace(is_uniform=row.is_uniform and _has_one_element(var))
+    return stacked if row.param_index is None else _mark_reduction(stacked, "scan")
 
 
 def _mark_reduction(value: AbstractValue, primitive: str) -> AbstractValue:

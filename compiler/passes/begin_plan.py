@@ -3,16 +3,22 @@
 The plan (Diamond's intermediate representation) starts as a direct transcription of two
 inputs: the scheme, which is the user's declaration of the training setup, and the
 shapes obtained by tracing the model and optimizer. Later passes add the replica
-synchronizations, the memory estimate and the equations.
+exchanges, the memory estimate and the equations.
 """
 
+from itertools import chain
 from typing import NamedTuple
 
 from diamond.compiler.plan import MeshAxis, Plan, StrategyTraffic, TensorSpec
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.sites import find_site_axis
+from diamond.dsl.legality.timeline import (
+    MODE_CLAUSES,
+    iter_segments,
+    iter_strategies,
+    sort_replicas,
+)
 from diamond.dsl.vocabulary import Coded, Ensemble, Quorum, Scheme
-from diamond.dsl.vocabulary.traits import is_loose
 
 
 class TaskShapes(NamedTuple):
@@ -25,7 +31,7 @@ class TaskShapes(NamedTuple):
         optimizer_tensors: Arrays of one device's optimizer state, in leaf order. With a
             parameter server, they cover only the shard that the device owns.
         optimizer_bytes: Total size of those arrays.
-        batch: Global batch size.
+        batch_size: Global batch size.
         batch_bytes: Size of one device's batch shard.
         variables: Non-trainable model state, such as batch statistics.
         site_examples: Dataset size of each site (index along the outermost replica
@@ -37,7 +43,7 @@ class TaskShapes(NamedTuple):
     has_user_optimizer: bool
     optimizer_tensors: tuple[TensorSpec, ...]
     optimizer_bytes: int
-    batch: int
+    batch_size: int
     batch_bytes: int
     variables: tuple[TensorSpec, ...] = ()
     site_examples: tuple[int, ...] = ()
@@ -45,14 +51,13 @@ class TaskShapes(NamedTuple):
 
 def begin_plan(scheme: Scheme, shapes: TaskShapes) -> Plan:
     """Returns a plan whose `exchanges`, `memory` and `equations` are still empty."""
-    order = [axis.name for axis in scheme.mesh]
     average = scheme.train.average
     # Use mesh order, so that the plan is independent of the order of declarations.
-    blocks = sorted(scheme.replicas, key=lambda block: order.index(block.axis))
+    schedules = [merge_schedules(block) for block in sort_replicas(scheme)]
     return Plan(
         name=scheme.name,
         steps=scheme.train.steps,
-        batch=shapes.batch,
+        batch=shapes.batch_size,
         precision=scheme.train.precision,
         accumulate=scheme.train.accumulate,
         remat=scheme.train.remat,
@@ -66,7 +71,7 @@ def begin_plan(scheme: Scheme, shapes: TaskShapes) -> Plan:
         tensors=shapes.tensors,
         variables=shapes.variables,
         traffic=shapes.traffic,
-        agreements=tuple(a for block in blocks for a in merge_schedules(block)),
+        agreements=tuple(chain.from_iterable(schedules)),
         seed=scheme.train.seed,
     )
 
@@ -91,7 +96,8 @@ def make_mesh_axes(
         True
     """
     site_axis = find_site_axis(scheme)
-    links = {link.axis: link for link in scheme.hardware}
+    bandwidths = {link.axis: link.bandwidth for link in scheme.hardware}
+    latencies = {link.axis: link.latency for link in scheme.hardware}
     strategies = {block.axis: block.strategy for block in scheme.parallelism}
     # Gradient coding tolerates s stragglers by giving s + 1 replicas the same data.
     repeats = {
@@ -101,24 +107,21 @@ def make_mesh_axes(
     }
     # An axis is loose if its replicas may diverge in any phase of the run, because the
     # layout of the training state is fixed for the entire run.
-    loose_axes = {
-        agreement.axis
-        for block in scheme.replicas
-        for agreement in merge_schedules(block)
-        if is_loose(agreement.centralization, agreement.consistency)
+    segments = iter_segments(scheme, *MODE_CLAUSES)
+    loose_axes = {segment.axis for segment in segments if segment.is_loose}
+    # The members of an ensemble never exchange anything.
+    loose_axes |= {axis.name for axis, _ in iter_strategies(scheme, Ensemble)}
+    quorum_axes = {
+        block.axis for block in scheme.replicas if isinstance(block.redundancy, Quorum)
     }
-    for name, strategy in strategies.items():
-        if isinstance(strategy, Ensemble):  # Its members are never synchronized.
-            loose_axes.add(name)
-    quorum_axes = {b.axis for b in scheme.replicas if isinstance(b.redundancy, Quorum)}
     return tuple(
         MeshAxis(
             name=axis.name,
             size=axis.size,
             is_loose=axis.name in loose_axes,
             has_quorum=axis.name in quorum_axes,
-            bandwidth=links[axis.name].bandwidth if axis.name in links else None,
-            latency=links[axis.name].latency if axis.name in links else None,
+            bandwidth=bandwidths.get(axis.name),
+            latency=latencies.get(axis.name),
             strategy=strategies.get(axis.name),
             examples=site_examples if axis == site_axis else (),
             repeats=repeats.get(axis.name, 1),

@@ -10,6 +10,7 @@ must be elementwise and compute the same expression.
 """
 
 import re
+from collections import defaultdict
 from typing import Any, NamedTuple
 
 import jax
@@ -25,6 +26,7 @@ from diamond.compiler.passes.analyze_optimizer import (
     ElementwiseAnalyzer,
 )
 
+_GLOBAL = "global"  # Labels the state that belongs to no parameter.
 _STATE_SHAPE_MISMATCH = "its state arrays differ in shape from the parameters"
 
 
@@ -37,14 +39,40 @@ class _StateArray(NamedTuple):
 
     Attributes:
         name: Key path without the trailing parameter path, e.g. `[0].mu`.
-        leaf: Leaf index of the associated parameter, or None for global state such as
-            the step count.
+        param_index: Leaf index of the associated parameter, or None for global state
+            such as the step count.
         shape: Array shape.
     """
 
     name: str
-    leaf: int | None
+    param_index: int | None
     shape: tuple[int, ...]
+
+
+class _Wording(NamedTuple):
+    """The phrases of the error messages that depend on how parameters are sharded."""
+
+    clipping_fix: str
+    merged_params: str
+    alternative: str
+    changed_traits: str
+    mask_fix: str
+
+
+_SERVER_WORDING = _Wording(
+    clipping_fix="or `optax.clip`",
+    merged_params="all parameters",
+    alternative="`allreduce`",
+    changed_traits="names and dims",
+    mask_fix="use `allreduce`",
+)
+_STRATEGY_WORDING = _Wording(
+    clipping_fix="and `clip` of `train`",
+    merged_params="all blocks",
+    alternative="`zero`",
+    changed_traits="sizes",
+    mask_fix="select by name or `ndim` instead",
+)
 
 
 def check_elementwise(
@@ -76,6 +104,7 @@ def check_elementwise(
         >>> check_elementwise(optax.adam(0.1), full, shard, "`zero`")
     """
     has_server = isinstance(shards, list)
+    wording = _SERVER_WORDING if has_server else _STRATEGY_WORDING
     analyzer = ElementwiseAnalyzer()
     if is_stacked:
         num_blocks = jax.tree.leaves(params[BLOCKS])[0].shape[0]
@@ -85,10 +114,10 @@ def check_elementwise(
     try:
         fingerprints = fingerprint_updates(optimizer, params, analyzer)
     except NotElementwiseError as reason:
-        clip = "or `optax.clip`" if has_server else "and `clip` of `train`"
         raise ValueError(
             f"{cause}, but this optimizer is not elementwise: {reason}; use one that "
-            f"is, such as `optax.adamw`, {clip} instead of clipping by norm"
+            f"is, such as `optax.adamw`, {wording.clipping_fix} instead of clipping by "
+            f"norm"
         ) from None
 
     # A server concatenates all parameters, and a pipeline stacks the blocks. Parameters
@@ -103,12 +132,10 @@ def check_elementwise(
     for name, fingerprint in fingerprints.items():
         first = representatives.setdefault(get_group(name), name)
         if fingerprint != fingerprints[first]:
-            group = "all parameters" if has_server else "all blocks"
-            alternative = "`allreduce`" if has_server else "`zero`"
             raise ValueError(
-                f"{strategy} applies one update rule to {group}, but this optimizer "
-                f"treats `{first}` and `{name}` differently, by a mask or by labels: "
-                f"treat them alike, or use {alternative}"
+                f"{strategy} applies one update rule to {wording.merged_params}, but "
+                f"this optimizer treats `{first}` and `{name}` differently, by a mask "
+                f"or by labels: treat them alike, or use {wording.alternative}"
             )
     try:
         # Even an elementwise optimizer may select its rule by name or shape.
@@ -119,11 +146,9 @@ def check_elementwise(
         fingerprint != fingerprints[representatives[get_group(name)]]
         for name, fingerprint in shard_fingerprints.items()
     ):
-        basis = "names and dims" if has_server else "sizes"
-        fix = "use `allreduce`" if has_server else "select by name or `ndim` instead"
         raise ValueError(
-            f"{cause}, but this optimizer's mask or labeling depends on the {basis} of "
-            f"unsharded parameters: {fix}"
+            f"{cause}, but this optimizer's mask or labeling depends on the "
+            f"{wording.changed_traits} of unsharded parameters: {wording.mask_fix}"
         )
 
 
@@ -152,48 +177,46 @@ def fingerprint_updates(
         >>> fingerprints["a"] == fingerprints["b"]
         False
     """
-    leaves, _ = jax.tree_util.tree_flatten_with_path(params)
+    leaves = jax.tree.leaves_with_path(params)
     shapes = [param.shape for _, param in leaves]
-    init, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
+    init_jaxpr, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
     arrays = _list_state_arrays(state, params)
     # Factored state such as Adafactor's row statistics would be computed from the local
     # shard only, which is not a shard of the global statistic.
-    if any(a.leaf is not None and a.shape != shapes[a.leaf] for a in arrays):
+    if any(
+        array.param_index is not None and array.shape != shapes[array.param_index]
+        for array in arrays
+    ):
         raise NotElementwiseError(_STATE_SHAPE_MISMATCH)
     indices = range(len(leaves))
     param_values = [AbstractValue(analyzer.intern("parameter"), i) for i in indices]
     grad_values = [AbstractValue(analyzer.intern("gradient"), i) for i in indices]
     state_values = [
         AbstractValue(
-            analyzer.intern(a.name), a.leaf, is_uniform=a.leaf is None and a.shape == ()
+            analyzer.intern(array.name),
+            array.param_index,
+            is_uniform=array.param_index is None and array.shape == (),
         )
-        for a in arrays
+        for array in arrays
     ]
-    update = jax.make_jaxpr(optimizer.update)(params, state, params)
-    init_outputs = analyzer.interpret(init, param_values)
+    update_jaxpr = jax.make_jaxpr(optimizer.update)(params, state, params)
+    init_outputs = analyzer.interpret(init_jaxpr, param_values)
     update_outputs = analyzer.interpret(
-        update, [*grad_values, *state_values, *param_values]
+        update_jaxpr, [*grad_values, *state_values, *param_values]
     )
 
     # A parameter's fingerprint covers its update, its state arrays, and the global
     # state, which is filed under the owner None.
-    owners = [array.leaf for array in arrays]
-    expr_ids: dict[int | None, list[str | int]] = {
-        index: [] for index in (None, *indices)
-    }
+    owners = [array.param_index for array in arrays]
+    expr_ids: dict[int | None, list[str | int]] = defaultdict(list)
     for array in arrays:
-        expr_ids[array.leaf].append(array.name)
+        expr_ids[array.param_index].append(array.name)
     # The flattened outputs are: initial state, updates, new state.
     results = zip(
         [*owners, *indices, *owners], [*init_outputs, *update_outputs], strict=True
     )
     for owner, value in results:
-        if value.violation:
-            raise NotElementwiseError(value.violation)
-        if value.leaf not in (None, owner):
-            raise NotElementwiseError(MIXES_PARAMETERS)
-        if owner is not None and value.leaf is None and not value.is_uniform:
-            raise NotElementwiseError(DEPENDS_ON_POSITION)
+        _check_output(value, owner)
         expr_ids[owner].append(value.expr_id)
     return {
         jax.tree_util.keystr(path, simple=True, separator="/"): analyzer.intern(
@@ -203,15 +226,25 @@ def fingerprint_updates(
     }
 
 
+def _check_output(value: AbstractValue, owner: int | None) -> None:
+    """Requires an output to be elementwise in the parameter with the index `owner`."""
+    if value.violation:
+        raise NotElementwiseError(value.violation)
+    if value.param_index not in (None, owner):
+        raise NotElementwiseError(MIXES_PARAMETERS)
+    if owner is not None and value.param_index is None and not value.is_uniform:
+        raise NotElementwiseError(DEPENDS_ON_POSITION)
+
+
 def _list_state_arrays(state: Any, params: Any) -> list[_StateArray]:
     """Flattens an optimizer state and matches each leaf to its parameter."""
-    paths = [path for path, _ in jax.tree_util.tree_flatten_with_path(params)[0]]
+    paths = [path for path, _ in jax.tree.leaves_with_path(params)]
     indices = jax.tree.unflatten(jax.tree.structure(params), range(len(paths)))
-    owners = label_param_arrays(state, indices, -1)
+    owners = label_param_arrays(state, indices, _GLOBAL)
     arrays = []
-    leaves = jax.tree_util.tree_flatten_with_path(state)[0]
+    leaves = jax.tree.leaves_with_path(state)
     for (path, array), index in zip(leaves, jax.tree.leaves(owners), strict=True):
-        if index == -1:  # Global state belongs to no parameter.
+        if index == _GLOBAL:
             arrays.append(_StateArray(jax.tree_util.keystr(path), None, array.shape))
             continue
         # Strip the parameter's path so that, e.g., all first moments share one name.

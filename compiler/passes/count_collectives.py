@@ -10,6 +10,7 @@ counts of enclosing scans. Pipeline stages do different work and are counted sep
 """
 
 import functools
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -54,14 +55,14 @@ class _Collective(NamedTuple):
 
     Attributes:
         name: Enclosing named scope, e.g. `host.zero`.
-        axis: Mesh axis name, or `a x b` for a collective over several axes.
+        axes: Names of the mesh axes that the collective spans.
         message: Operation, dtype and size of the per-device operand.
         counts: Executions per step, with one entry per pipeline stage, or a single
             entry if all devices execute it equally often.
     """
 
     name: str
-    axis: str
+    axes: tuple[str, ...]
     message: Message
     counts: tuple[int, ...]
 
@@ -89,44 +90,16 @@ def count_collectives(
     Raises:
         ValueError: If XLA partitions the model but the loss needs explicit collectives.
     """
-    communicating_axes = [axis for axis in axes if axis.size > 1]
-    if task.weighted_loss is None and task.variables is None and not task.gathers_batch:
-        # Replicas only communicate inside the loss to sum loss weights, compute batch
-        # statistics or gather examples. This task does none of these.
-        communicating_axes = [
-            axis for axis in communicating_axes if not axis.holds_replicas
-        ]
-    if not communicating_axes:
+    if not any(_may_communicate(axis, task) for axis in axes):
         return ()
-    clip_collectives = []
-    # The global norm of sharded gradients needs an extra reduction.
-    if train.clip is not None:
-        sizes = {axis.name: axis.size for axis in axes}
-        shard_shapes = [
-            jax.ShapeDtypeStruct(to_local_tensor(tensor, sizes).shape, tensor.dtype)
-            for tensor in tensors
-        ]
-        clip = functools.partial(
-            clip_by_global_norm,
-            sharding_axes=find_param_sharding_axes(axes, tensors),
-            max_norm=train.clip,
-        )
-        clip_collectives = _trace_collectives(axes, clip, shard_shapes)
+    clip_collectives = (
+        [] if train.clip is None else _trace_clipping(axes, tensors, train.clip)
+    )
     partition = find_partition(axes, tensors, task)
     if partition is not None:
         # XLA's SPMD partitioner inserts the collectives during compilation, so there is
-        # nothing to count here, and the loss cannot contain explicit collectives.
-        cause = f"`tensor over {partition.axis}` shards a user-defined model with"
-        if task.weighted_loss is not None:
-            raise ValueError(
-                f"{cause} XLA's partitioner, which cannot sum the weights of a "
-                "`diamond.Mean`: return a mean over examples, or use `zero`"
-            )
-        if task.gathers_batch:
-            raise ValueError(
-                f"{cause} XLA's partitioner, which does not support "
-                "`diamond.gather_batch`: use `zero`"
-            )
+        # nothing to count here.
+        _check_partitioned_loss(task, partition.axis)
         placeholder = StrategyTraffic(
             partition.name, partition.axis, (), by_partitioner=True
         )
@@ -145,14 +118,58 @@ def count_collectives(
         )
         # The optimizer sends nothing and is skipped, but gathering the updated shards
         # afterwards (ZeRO stages 1 and 2) must be counted.
-        updated = model.to_stored(model.to_owned(params))
+        stored_params = model.to_stored(model.to_owned(params))
         # Omit unread gradients so that DCE removes their collectives, as XLA will.
         pairs = zip(jax.tree.leaves(gradients), tensors, strict=True)
-        used = [gradient for gradient, tensor in pairs if tensor.needs_gradient]
-        return loss, used, residuals, updated, variables
+        used_gradients = [
+            gradient for gradient, tensor in pairs if tensor.needs_gradient
+        ]
+        return loss, used_gradients, residuals, stored_params, variables
 
     collectives = _trace_collectives(axes, step, param_shapes, variables, batch_shapes)
     return _group_traffic(axes, collectives + clip_collectives)
+
+
+def _may_communicate(axis: MeshAxis, task: Task) -> bool:
+    """Whether the gradient computation can contain collectives over `axis`."""
+    # Replicas only communicate inside the loss to sum loss weights, compute batch
+    # statistics or gather examples.
+    is_local = (
+        task.weighted_loss is None and task.variables is None and not task.gathers_batch
+    )
+    return axis.size > 1 and not (axis.holds_replicas and is_local)
+
+
+def _check_partitioned_loss(task: Task, axis: str) -> None:
+    """Rejects a loss with explicit collectives if XLA partitions the model."""
+    cause = f"`tensor over {axis}` shards a user-defined model with"
+    if task.weighted_loss is not None:
+        raise ValueError(
+            f"{cause} XLA's partitioner, which cannot sum the weights of a "
+            "`diamond.Mean`: return a mean over examples, or use `zero`"
+        )
+    if task.gathers_batch:
+        raise ValueError(
+            f"{cause} XLA's partitioner, which does not support "
+            "`diamond.gather_batch`: use `zero`"
+        )
+
+
+def _trace_clipping(
+    axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec], max_norm: float
+) -> list[_Collective]:
+    """Returns the reductions that the global norm of sharded gradients needs."""
+    sizes = {axis.name: axis.size for axis in axes}
+    shard_shapes = [
+        jax.ShapeDtypeStruct(to_local_tensor(tensor, sizes).shape, tensor.dtype)
+        for tensor in tensors
+    ]
+    clip = functools.partial(
+        clip_by_global_norm,
+        sharding_axes=find_param_sharding_axes(axes, tensors),
+        max_norm=max_norm,
+    )
+    return _trace_collectives(axes, clip, shard_shapes)
 
 
 def _trace_collectives(
@@ -171,34 +188,42 @@ def _trace_collectives(
     traced = jax.make_jaxpr(mapped)(*args)
     # XLA eliminates collectives with unused results, so they must not be counted.
     live_jaxpr, _ = dce_jaxpr(traced.jaxpr, [True] * len(traced.jaxpr.outvars))
-    return list(_find_collectives(live_jaxpr, scope="", count=1))
+    return list(_find_collectives(live_jaxpr, scope="", num_runs=1))
 
 
 def _group_traffic(
     axes: Sequence[MeshAxis], collectives: list[_Collective]
 ) -> tuple[StrategyTraffic, ...]:
     """Groups collectives by axis and scope name, outermost axis first."""
+    depths = {axis.name: index for index, axis in enumerate(axes)}
+    groups = defaultdict(list)
+    for collective in sorted(collectives, key=lambda c: depths[c.axes[0]]):
+        groups[collective.name, collective.axes].append(collective)
     traffic = []
-    order = {axis.name: index for index, axis in enumerate(axes)}
-    keys = dict.fromkeys((c.axis, c.name) for c in collectives)
-    for axis, name in sorted(keys, key=lambda key: order[key[0].split(" x ")[0]]):
-        group = [c for c in collectives if (c.axis, c.name) == (axis, name)]
-        common_messages = _repeat_messages(c for c in group if len(c.counts) == 1)
-        if common_messages:
-            traffic.append(StrategyTraffic(name, axis, common_messages))
-        # Pipeline stages with identical message lists share one entry.
-        by_stage = [c for c in group if len(c.counts) > 1]
-        stages_by_messages: dict[tuple[Message, ...], list[int]] = {}
-        num_stages = len(by_stage[0].counts) if by_stage else 0
-        for stage in range(num_stages):
-            messages = _repeat_messages(by_stage, stage)
-            stages_by_messages.setdefault(messages, []).append(stage)
+    for (name, axis_names), group in groups.items():
         traffic += [
-            StrategyTraffic(name, axis, messages, tuple(stage_ids))
-            for messages, stage_ids in stages_by_messages.items()
+            StrategyTraffic(name, " x ".join(axis_names), messages, stages)
+            for stages, messages in _split_by_stages(group).items()
             if messages
         ]
     return tuple(traffic)
+
+
+def _split_by_stages(
+    collectives: list[_Collective],
+) -> dict[tuple[int, ...], tuple[Message, ...]]:
+    """Maps pipeline stages to their messages, and `()` to those of all devices."""
+    common = [collective for collective in collectives if len(collective.counts) == 1]
+    staged = [collective for collective in collectives if len(collective.counts) > 1]
+    # Stages with identical message lists share one entry.
+    stages_by_messages = defaultdict(list)
+    num_stages = len(staged[0].counts) if staged else 0
+    for stage in range(num_stages):
+        stages_by_messages[_repeat_messages(staged, stage)].append(stage)
+    return {
+        (): _repeat_messages(common),
+        **{tuple(stages): messages for messages, stages in stages_by_messages.items()},
+    }
 
 
 def _repeat_messages(
@@ -209,23 +234,23 @@ def _repeat_messages(
 
 
 def _find_collectives(
-    jaxpr: core.Jaxpr, scope: str, count: int
+    jaxpr: core.Jaxpr, scope: str, num_runs: int
 ) -> Iterator[_Collective]:
-    """Recursively yields the collectives of a jaxpr that runs `count` times a step."""
+    """Yields the collectives of a jaxpr that runs `num_runs` times."""
     for equation in jaxpr.eqns:
         # Name stacks are relative to the enclosing jaxpr.
         path = f"{scope}/{equation.source_info.name_stack}"
         kind = _HLO_NAMES.get(equation.primitive.name)
         if kind is not None:
-            yield from _read_collective(equation, kind, path, count)
+            yield from _read_collective(equation, kind, path, num_runs)
         # `length` is the trip count of a `scan`.
-        inner_count = equation.params.get("length", 1) * count
+        num_inner_runs = equation.params.get("length", 1) * num_runs
         for inner in iter_inner_jaxprs(equation):
-            yield from _find_collectives(inner, path, inner_count)
+            yield from _find_collectives(inner, path, num_inner_runs)
 
 
 def _read_collective(
-    equation: Any, kind: CollectiveKind, scope: str, count: int
+    equation: Any, kind: CollectiveKind, scope: str, num_runs: int
 ) -> Iterator[_Collective]:
     """Yields one `_Collective` for each operand of a collective equation."""
     # Reductions call this parameter `axes`, and other collectives `axis_name`.
@@ -239,8 +264,8 @@ def _read_collective(
     pairs = tuple(sorted(equation.params.get("perm", ())))
     # Inside a pipeline branch, the scope records how often each stage takes it.
     fractions = parse_branch_fractions(scope)
-    counts = [int(count * fraction) for fraction in fractions] if fractions else [count]
+    counts = [int(num_runs * fraction) for fraction in fractions] or [num_runs]
     for operand in equation.invars:
         aval = operand.aval
         message = Message(kind, to_hlo_dtype(aval.dtype), int(aval.size), pairs=pairs)
-        yield _Collective(name, " x ".join(axes), message, tuple(counts))
+        yield _Collective(name, axes, message, tuple(counts))

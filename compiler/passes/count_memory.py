@@ -2,15 +2,15 @@
 
 It covers parameters, gradients, optimizer state, the batch and the state of each
 *exchange* (a synchronization of replicas over one mesh axis). An exchange has two
-stateful parts: the *rule* decides when to sync and may keep reference parameters, and
-the *mixer* computes the mean and may keep compression residuals.
+stateful parts: the *rule* decides when to exchange and may keep reference parameters,
+and the *mixer* computes the mean and may keep compression residuals.
 
 Sizes come from `jax.eval_shape`, so nothing is allocated. Activations depend on XLA and
-are estimated separately, in `compiler.program.activation_memory`.
+are estimated separately, in `compiler.program.estimates`.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -30,61 +30,79 @@ from diamond.dsl import vocabulary
 
 def count_memory(plan: Plan) -> Plan:
     """Returns `plan` with `memory` filled in. Must run after `place_exchanges`."""
+    memory = (
+        *_count_model_state(plan),
+        *_count_exchange_states(plan),
+        MemoryItem("batch", plan.batch_bytes),
+    )
+    return replace(plan, memory=memory)
+
+
+def _get_master_dtype(plan: Plan) -> np.dtype[Any]:
     # Master parameters and gradients stay in fp32 under bf16 mixed precision.
-    dtype = np.dtype("float64" if plan.precision == "fp64" else "float32")
+    return np.dtype("float64" if plan.precision == "fp64" else "float32")
 
-    def make_shapes(tensors: Sequence[TensorSpec]) -> list[jax.ShapeDtypeStruct]:
-        return [jax.ShapeDtypeStruct(tensor.shape, dtype) for tensor in tensors]
 
-    params = make_shapes(plan.local_tensors)
-    sizes = {axis.name: axis.size for axis in plan.axes}
+def _count_model_state(plan: Plan) -> Iterator[MemoryItem]:
+    """Yields the sizes of the parameters and of the state that follows their layout."""
+    dtype = _get_master_dtype(plan)
+
+    def count_tensor_bytes(tensors: Sequence[TensorSpec]) -> int:
+        return sum(tensor.elements for tensor in tensors) * dtype.itemsize
+
+    axis_sizes = {axis.name: axis.size for axis in plan.axes}
     # ZeRO stages 1 and 2 update a shard but store the gathered parameters.
     stored_params = [
-        to_local_tensor(drop_gathered_axes(tensor, plan.axes), sizes)
+        to_local_tensor(drop_gathered_axes(tensor, plan.axes), axis_sizes)
         for tensor in plan.tensors
     ]
     # A compressed reduce-scatter encodes the full local gradient, so that axis does not
     # reduce gradient memory.
-    gradient_sizes = {a.name: 1 if is_compressed_zero(a) else a.size for a in plan.axes}
+    gradient_sizes = {
+        axis.name: 1 if is_compressed_zero(axis) else axis.size for axis in plan.axes
+    }
     gradients = [
         to_local_tensor(tensor, gradient_sizes)
         for tensor in plan.tensors
         if tensor.needs_gradient
     ]
-    items = [
-        MemoryItem("parameters", count_bytes(make_shapes(stored_params))),
-        MemoryItem("gradients", count_bytes(make_shapes(gradients))),
-        MemoryItem(_name_optimizer(plan), plan.optimizer_bytes),
-    ]
-    compressed = make_compressed_reduce_scatter(plan.axes, plan.tensors)
-    if compressed is not None:
-        residuals = jax.eval_shape(lambda: compressed.init(dtype))
+    yield MemoryItem("parameters", count_tensor_bytes(stored_params))
+    yield MemoryItem("gradients", count_tensor_bytes(gradients))
+    yield MemoryItem(_name_optimizer(plan), plan.optimizer_bytes)
+    reduce_scatter = make_compressed_reduce_scatter(plan.axes, plan.tensors)
+    if reduce_scatter is not None:
+        residuals = jax.eval_shape(lambda: reduce_scatter.init(dtype))
         if num_bytes := count_bytes(residuals):
-            name = f"{compressed.key}: state of compression"
-            items.append(MemoryItem(name, num_bytes))
+            name = f"{reduce_scatter.key}: state of compression"
+            yield MemoryItem(name, num_bytes)
 
     if plan.average_decay is not None:
-        items.append(MemoryItem("average of parameters", count_bytes(params)))
+        yield MemoryItem(
+            "average of parameters", count_tensor_bytes(plan.local_tensors)
+        )
     if plan.variables:
         variables = [jax.ShapeDtypeStruct(v.shape, v.dtype) for v in plan.variables]
-        items.append(MemoryItem("other variables", count_bytes(variables)))
+        yield MemoryItem("other variables", count_bytes(variables))
 
-    seen_keys: set[str] = set()
+
+def _count_exchange_states(plan: Plan) -> list[MemoryItem]:
+    """Returns the sizes of all nonempty rule and mixer states."""
+    dtype = _get_master_dtype(plan)
+    params = [
+        jax.ShapeDtypeStruct(tensor.shape, dtype) for tensor in plan.local_tensors
+    ]
+    rows: dict[str, MemoryItem] = {}
     for bound in bind_exchanges(plan, MessageRecorder().wire):
         rule_state, mixer_state = jax.eval_shape(
             functools.partial(_init_states, bound), params
         )
         rule_name = f"{bound.exchange.name}: state of consistency"
-        for key, state, name in (
-            (f"rule {bound.rule_key}", rule_state, rule_name),
-            (f"mixer {bound.mixer_key}", mixer_state, name_mixer_state(bound)),
-        ):
-            # Consecutive phases of a schedule may share a state. Count it only once.
-            if key not in seen_keys and count_bytes(state):
-                items.append(MemoryItem(name, count_bytes(state)))
-            seen_keys.add(key)
-    items.append(MemoryItem("batch", plan.batch_bytes))
-    return replace(plan, memory=tuple(items))
+        rule_row = MemoryItem(rule_name, count_bytes(rule_state))
+        mixer_row = MemoryItem(name_mixer_state(bound), count_bytes(mixer_state))
+        # Consecutive phases of a schedule may share a state. Count it only once.
+        rows.setdefault(f"rule {bound.rule_key}", rule_row)
+        rows.setdefault(f"mixer {bound.mixer_key}", mixer_row)
+    return [row for row in rows.values() if row.bytes]
 
 
 def name_mixer_state(bound: BoundExchange) -> str:
@@ -104,8 +122,10 @@ def _name_optimizer(plan: Plan) -> str:
     for agreement in plan.agreements:
         centralization = agreement.centralization
         if isinstance(centralization, vocabulary.ParameterServer):
-            shards = centralization.shards or plan.axis(agreement.axis).size
-            return f"optimizer, one of {shards} shards" if shards > 1 else "optimizer"
+            num_shards = centralization.shards or plan.axis(agreement.axis).size
+            if num_shards == 1:
+                break
+            return f"optimizer, one of {num_shards} shards"
     return "optimizer"
 
 

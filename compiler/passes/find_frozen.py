@@ -54,32 +54,31 @@ def mark_frozen(
         num_blocks = jax.tree.leaves(params[BLOCKS])[0].shape[0]
         params = unstack_blocks(params, num_blocks)
     state = jax.eval_shape(optimizer.init, params)
-    update = jax.make_jaxpr(optimizer.update)(params, state, params)
+    traced = jax.make_jaxpr(optimizer.update)(params, state, params)
     # Gradients are the jaxpr's first inputs and updates its first outputs, so both can
     # be indexed by parameter. A gradient is needed if it survives DCE.
-    _, is_used = dce_jaxpr(update.jaxpr, [True] * len(update.jaxpr.outvars))
+    _, is_used = dce_jaxpr(traced.jaxpr, [True] * len(traced.jaxpr.outvars))
 
     analyzer = ElementwiseAnalyzer()
-    inputs = [AbstractValue(analyzer.intern(var)) for var in update.jaxpr.invars]
-    updates = analyzer.interpret(update, inputs)
-    needs_gradient, is_updated = {}, {}
-    leaves, _ = jax.tree_util.tree_flatten_with_path(params)
-    for index, (path, shape) in enumerate(leaves):
-        # An update counts as zero if it is the same expression as `jnp.zeros_like`.
-        zeros = jax.make_jaxpr(jnp.zeros_like)(shape)
-        [zero] = analyzer.interpret(zeros, [inputs[index]])
-        name = jax.tree_util.keystr(path, simple=True, separator="/")
-        needs_gradient[name] = is_used[index]
-        is_updated[name] = updates[index].expr_id != zero.expr_id
+    inputs = [AbstractValue(analyzer.intern(var)) for var in traced.jaxpr.invars]
+    updates = analyzer.interpret(traced, inputs)
+    leaves = jax.tree.leaves_with_path(params)
+    indices = {
+        jax.tree_util.keystr(path, simple=True, separator="/"): index
+        for index, (path, _) in enumerate(leaves)
+    }
     # Block 0 represents the stack. `check_elementwise` rejects optimizers that treat
     # blocks differently.
     first_block = f"{BLOCKS}/0/" if is_stacked else f"{BLOCKS}/"
     marked_tensors = []
     for tensor in tensors:
-        name = re.sub(f"^{BLOCKS}/", first_block, tensor.path)
+        index = indices[re.sub(f"^{BLOCKS}/", first_block, tensor.path)]
+        _, param = leaves[index]
+        # An update counts as zero if it is the same expression as `jnp.zeros_like`.
+        zeros_jaxpr = jax.make_jaxpr(jnp.zeros_like)(param)
+        [zero] = analyzer.interpret(zeros_jaxpr, [inputs[index]])
+        is_updated = updates[index].expr_id != zero.expr_id
         marked_tensors.append(
-            replace(
-                tensor, needs_gradient=needs_gradient[name], is_updated=is_updated[name]
-            )
+            replace(tensor, needs_gradient=is_used[index], is_updated=is_updated)
         )
     return tuple(marked_tensors)

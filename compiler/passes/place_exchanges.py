@@ -1,20 +1,20 @@
-"""Compiler pass that schedules replica synchronization within the training step.
+"""Compiler pass that schedules the exchanges within the training step.
 
-Each *agreement* (the sync settings of one mesh axis for a range of steps) becomes one
-or more *exchanges*, which fix the tensors to synchronize, the period and the offset.
-There are several if the model is split into *fragments* that sync at staggered steps to
-lower peak bandwidth, as in Streaming DiLoCo (Douillard et al., 2025).
+Each *agreement* (the exchange settings of one mesh axis for a range of steps) becomes
+one or more *exchanges*, which fix the tensors to send, the period and the offset.
+There are several if the model is split into *fragments* that are sent at staggered
+steps to lower peak bandwidth, as in Streaming DiLoCo (Douillard et al., 2025).
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import Agreement, Exchange, Plan, TensorSpec
 from diamond.compiler.step.bound_exchanges import bind_rule, count_fragments
-from diamond.dsl.legality.models import get_layer_name
+from diamond.dsl.legality.layers import get_layer_name
 
 
 def place_exchanges(plan: Plan) -> Plan:
@@ -23,44 +23,45 @@ def place_exchanges(plan: Plan) -> Plan:
     Gradient exchanges run before the optimizer and parameter exchanges after it. Within
     each group, inner mesh axes come first. `route_exchanges` adds the messages later.
     """
-    depth = {axis.name: index for index, axis in enumerate(plan.axes)}
+    depths = {axis.name: index for index, axis in enumerate(plan.axes)}
     exchanges = [
         exchange
         for agreement in plan.agreements
-        for exchange in _split_exchange(plan, agreement)
+        for exchange in _make_exchanges(plan, agreement)
     ]
     exchanges.sort(
         key=lambda exchange: (
             exchange.subject == "parameters",
-            -depth[exchange.agreement.axis],
+            -depths[exchange.agreement.axis],
             exchange.agreement.start,
         )
     )
-    # Names identify compiled collectives, so duplicates get a suffix: `.1`, `.2`, ...
+    return replace(plan, exchanges=tuple(_make_names_unique(exchanges)))
+
+
+def _make_names_unique(exchanges: Sequence[Exchange]) -> Iterator[Exchange]:
+    """Appends `.1`, `.2`, ... to equal names, since names identify collectives."""
     totals = Counter(exchange.name for exchange in exchanges)
     occurrences: Counter[str] = Counter()
-    named_exchanges = []
     for exchange in exchanges:
         name = exchange.name
         occurrences[name] += 1
         suffix = f".{occurrences[name]}" if totals[name] > 1 else ""
-        named_exchanges.append(replace(exchange, name=name + suffix))
-    return replace(plan, exchanges=tuple(named_exchanges))
+        yield replace(exchange, name=name + suffix)
 
 
-def _split_exchange(plan: Plan, agreement: Agreement) -> list[Exchange]:
-    """Returns one exchange for each model fragment that has something to sync."""
+def _make_exchanges(plan: Plan, agreement: Agreement) -> Iterator[Exchange]:
+    """Yields one exchange for each model fragment that has something to exchange."""
     # Only the rule's static properties are read, so a stub communicator suffices.
     wire = MessageRecorder().wire(agreement.axis, plan.axis(agreement.axis).size)
     rule = bind_rule(plan, agreement, ExchangeContext(wire, plan.local_tensors))
     num_fragments = count_fragments(agreement)
-    # Unread gradients and constant parameters need no sync. They are filtered after
+    # Unread gradients and constant parameters need no exchange. They are filtered after
     # splitting, so that freezing a layer does not move others between fragments.
     is_exchanged = [
         tensor.needs_gradient if rule.subject == "gradients" else tensor.is_updated
         for tensor in plan.tensors
     ]
-    exchanges = []
     for index, fragment in enumerate(split_into_fragments(plan.tensors, num_fragments)):
         leaves = tuple(leaf for leaf in fragment if is_exchanged[leaf])
         if not leaves and rule.subject == "parameters":
@@ -69,19 +70,17 @@ def _split_exchange(plan: Plan, agreement: Agreement) -> list[Exchange]:
             leaves = fragment
         if not leaves:
             continue
-        exchange = Exchange(
+        yield Exchange(
             name=f"{agreement.axis}.{rule.subject}",
             subject=rule.subject,
             every=rule.every,
-            # Stagger the fragments evenly. The last syncs at the period's final step.
+            # Stagger the fragments evenly. The last is sent at the period's final step.
             offset=(index + 1) * rule.every // num_fragments - 1,
             agreement=agreement,
             fragment=index,
             leaves=leaves,
             delay=rule.delay,
         )
-        exchanges.append(exchange)
-    return exchanges
 
 
 def split_into_fragments(
@@ -113,7 +112,8 @@ def split_into_fragments(
             f"`fragments = {num_fragments}`, but the model has only {len(layers)} "
             f"layers: {', '.join(layers)}"
         )
-    indices: list[list[int]] = [[] for _ in range(num_fragments)]
+    fragments: list[list[int]] = [[] for _ in range(num_fragments)]
     for index, tensor in enumerate(tensors):
-        indices[layers.index(get_layer_name(tensor.path)) % num_fragments].append(index)
-    return tuple(tuple(fragment) for fragment in indices)
+        layer_index = layers.index(get_layer_name(tensor.path))
+        fragments[layer_index % num_fragments].append(index)
+    return tuple(tuple(fragment) for fragment in fragments)

@@ -1,4 +1,4 @@
-"""Compiler pass that lists the collectives of each replica synchronization.
+"""Compiler pass that lists the collectives of each exchange between replicas.
 
 An *exchange* synchronizes replicas over one mesh axis. Its *mixer* implements the mean
 and chooses a *route* (all-reduce, gather, ring, ...) that suits the codec. Rather than
@@ -67,9 +67,13 @@ def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Messa
     jax.eval_shape(exchange_values, _to_shapes(tensors[i] for i in exchange.leaves))
     if bound.carries_variables:
         record_average(plan.variables)
-    state_start = len(recorder.messages)
+    num_value_messages = len(recorder.messages)
     if bound.rule.optimizer_state == "average":
-        record_average(t for t in plan.optimizer_tensors if t.dtype.startswith("float"))
+        record_average(
+            tensor
+            for tensor in plan.optimizer_tensors
+            if tensor.dtype.startswith("float")
+        )
     return [
         replace(
             message,
@@ -77,11 +81,13 @@ def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Messa
             # The plan only spells out an axis that differs from the exchange's.
             axis="" if message.axis == exchange.agreement.axis else message.axis,
             # Flagged because they are skipped when an outer axis resets the state.
-            is_optimizer_state=index >= state_start,
+            is_optimizer_state=index >= num_value_messages,
         )
         for index, message in enumerate(recorder.messages)
     ]
 
 
 def _to_shapes(tensors: Iterable[TensorSpec]) -> Leaves:
-    return [jax.ShapeDtypeStruct(t.shape, np.dtype(t.dtype)) for t in tensors]
+    return [
+        jax.ShapeDtypeStruct(tensor.shape, np.dtype(tensor.dtype)) for tensor in tensors
+    ]

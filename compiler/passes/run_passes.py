@@ -15,7 +15,7 @@ from diamond.compiler.passes.place_exchanges import place_exchanges
 from diamond.compiler.passes.route_exchanges import route_exchanges
 from diamond.compiler.passes.write_equations import write_equations
 from diamond.compiler.plan import Plan, TensorSpec
-from diamond.compiler.plan.verify import verify
+from diamond.compiler.plan.verify import verify_plan
 from diamond.dsl.legality import LegalityError, check_tensors
 from diamond.dsl.legality.compression import check_zero_codec_coverage
 from diamond.dsl.vocabulary import Scheme
@@ -42,19 +42,12 @@ def run_passes(scheme: Scheme, shapes: TaskShapes) -> Plan:
     """
     # These legality rules need the model's tensors, so they could not run at load time.
     verify_tensors(scheme, shapes.tensors)
-    reduce_scatter = make_compressed_reduce_scatter(
-        make_mesh_axes(scheme), shapes.tensors
-    )
-    if reduce_scatter is not None:
-        # Small and excluded tensors bypass ZeRO's codec. At least one must remain.
-        num_tensors = sum(len(bucket.indices) for bucket in reduce_scatter.buckets)
-        if findings := tuple(check_zero_codec_coverage(scheme, num_tensors)):
-            raise LegalityError(findings)
+    _verify_zero_codec(scheme, shapes.tensors)
     plan = begin_plan(scheme, shapes)
-    verify(plan, after="begin")
+    verify_plan(plan, after="begin")
     for run_pass in PASSES:
         plan = run_pass(plan)
-        verify(plan, after=run_pass.__name__)
+        verify_plan(plan, after=run_pass.__name__)
     return plan
 
 
@@ -68,3 +61,13 @@ def verify_tensors(scheme: Scheme, tensors: Sequence[TensorSpec]) -> None:
     findings = tuple(check_tensors(scheme, [tensor.path for tensor in tensors]))
     if findings:
         raise LegalityError(findings)
+
+
+def _verify_zero_codec(scheme: Scheme, tensors: Sequence[TensorSpec]) -> None:
+    """Raises a `LegalityError` if the codec of `zero` compresses no tensor."""
+    reduce_scatter = make_compressed_reduce_scatter(make_mesh_axes(scheme), tensors)
+    if reduce_scatter is not None:
+        # Small and excluded tensors bypass ZeRO's codec. At least one must remain.
+        num_tensors = sum(len(bucket.indices) for bucket in reduce_scatter.buckets)
+        if findings := tuple(check_zero_codec_coverage(scheme, num_tensors)):
+            raise LegalityError(findings)

@@ -10,7 +10,7 @@ For example, ZeRO stage 1 stores full parameters and owns only a slice.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -42,35 +42,13 @@ from diamond.dsl.legality.parallelism.dims import (
     check_parameters,
     resolve_dim_names,
 )
-from diamond.dsl.legality.timeline import iter_active_strategies, iter_phases
-from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor
+from diamond.dsl.legality.timeline import (
+    get_axis_size,
+    iter_active_strategies,
+    iter_phases,
+)
+from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor, Train
 from diamond.dsl.vocabulary.tables import term_name
-
-
-def _find_owned_shapes(
-    scheme: Scheme, tensors: tuple[TensorSpec, ...], params: Any
-) -> Any:
-    """Returns the shapes that one device passes to the optimizer.
-
-    Args:
-        scheme: Scheme that may declare a parameter server.
-        tensors: Per-device parameter specs, in leaf order.
-        params: The same shapes as a pytree.
-
-    Returns:
-        `params`, or with a parameter server, a list holding one flat shard.
-    """
-    for block in scheme.replicas:
-        if isinstance(block.centralization, ParameterServer):
-            size = next(a.size for a in scheme.mesh if a.name == block.axis)
-            wire = MessageRecorder().wire(block.axis, size)
-            # The shard layout is fixed for the run and must suit every scheduled codec.
-            codecs = tuple(phase.compression for phase in merge_schedules(block))
-            context = ExchangeContext(wire, tensors, all_compressions=codecs)
-            server = make_mixer(block.centralization, codecs[0], context).server
-            assert server is not None
-            return [jax.eval_shape(server.local_shard, jax.tree.leaves(params))]
-    return params
 
 
 def assign_dim_names(scheme: Scheme, task: Task) -> Task:
@@ -94,9 +72,11 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
     findings = tuple(check_parameters(scheme, params))
     if findings:
         raise LegalityError(findings)
-    tree = jax.tree.structure(task.dims, is_leaf=lambda node: isinstance(node, tuple))
-    names = [resolve_dim_names(scheme, tensor) for tensor in params]
-    return task._replace(dims=jax.tree.unflatten(tree, names))
+    treedef = jax.tree.structure(
+        task.dims, is_leaf=lambda node: isinstance(node, tuple)
+    )
+    names = [resolve_dim_names(scheme, param) for param in params]
+    return task._replace(dims=jax.tree.unflatten(treedef, names))
 
 
 def plan_scheme(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
@@ -114,26 +94,14 @@ def plan_scheme(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
             the requested parallelism.
     """
     axes = make_mesh_axes(scheme)
-    num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
-    batch = next(iter(batch_shapes.values())).shape[0]
-    # The batch is split across devices, then accumulation steps, then pipeline
-    # microbatches.
-    num_microbatches = scheme.train.accumulate * count_microbatches(axes)
-    divisor = num_shards * num_microbatches
-    if batch % divisor:
-        suffix = f" x {num_microbatches} microbatches" if num_microbatches > 1 else ""
-        raise ValueError(
-            f"a batch of {batch} is not divisible by the {num_shards} members of the "
-            f"mesh{suffix}: use {format_near_multiples(batch, divisor)}"
-        )
+    batch_size = next(iter(batch_shapes.values())).shape[0]
+    batch_shard = _shard_examples(axes, batch_shapes, batch_size, scheme.train)
     check_consolidation(axes, task, batch_shapes)
     _check_weights(scheme, task)
-    batch_shard = {
-        name: jax.ShapeDtypeStruct((batch // num_shards, *spec.shape[1:]), spec.dtype)
-        for name, spec in batch_shapes.items()
-    }
     # Gradient coding enlarges each shard, since replicas process redundant examples.
-    shapes = _trace_shapes(scheme, axes, task, repeat_shapes(axes, batch_shard), batch)
+    shapes = _trace_shapes(
+        scheme, axes, task, repeat_shapes(axes, batch_shard), batch_size
+    )
     _check_coded(axes, shapes)
     return run_passes(scheme, shapes)
 
@@ -169,6 +137,29 @@ def _check_weights(scheme: Scheme, task: Task) -> None:
             )
 
 
+def _shard_examples(
+    axes: Sequence[MeshAxis], batch_shapes: BatchShapes, batch_size: int, train: Train
+) -> BatchShapes:
+    """Divides dim 0 among the devices, or raises a `ValueError` if that is uneven."""
+    num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
+    # The batch is split across devices, then accumulation steps, then pipeline
+    # microbatches.
+    num_microbatches = train.accumulate * count_microbatches(axes)
+    divisor = num_shards * num_microbatches
+    if batch_size % divisor:
+        suffix = f" x {num_microbatches} microbatches" if num_microbatches > 1 else ""
+        raise ValueError(
+            f"a batch of {batch_size} is not divisible by the {num_shards} members of "
+            f"the mesh{suffix}: use {format_near_multiples(batch_size, divisor)}"
+        )
+    return {
+        name: jax.ShapeDtypeStruct(
+            (batch_size // num_shards, *spec.shape[1:]), spec.dtype
+        )
+        for name, spec in batch_shapes.items()
+    }
+
+
 def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchShapes:
     """Divides dim 1 of `[examples, tokens, ...]` shapes for sequence parallelism.
 
@@ -179,7 +170,7 @@ def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchSh
     for axis in axes:
         if not isinstance(axis.strategy, vocabulary.Sequence) or axis.size == 1:
             continue
-        chunks = count_token_chunks(axis.size, axis.strategy.method)
+        num_chunks = count_token_chunks(axis.size, axis.strategy.method)
         strategy = f"`sequence(method = {axis.strategy.method}) over {axis.name}`"
         for name, spec in shapes.items():
             if len(spec.shape) < 2:
@@ -187,14 +178,15 @@ def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchSh
                     f"{strategy} splits token sequences, but `{name}` has a single "
                     "value per example"
                 )
-            examples, tokens, *trailing_dims = spec.shape
-            if tokens % chunks:
+            num_examples, num_tokens, *trailing_dims = spec.shape
+            if num_tokens % num_chunks:
                 raise ValueError(
-                    f"{strategy} cannot split {tokens} tokens into {chunks} equal "
-                    f"chunks: use {format_near_multiples(tokens, chunks)} tokens per "
-                    "example"
+                    f"{strategy} cannot split {num_tokens} tokens into {num_chunks} "
+                    f"equal chunks: use "
+                    f"{format_near_multiples(num_tokens, num_chunks)} tokens per "
+                    f"example"
                 )
-            local_shape = (examples, tokens // axis.size, *trailing_dims)
+            local_shape = (num_examples, num_tokens // axis.size, *trailing_dims)
             shapes[name] = jax.ShapeDtypeStruct(local_shape, spec.dtype)
     return shapes
 
@@ -211,8 +203,8 @@ def _trace_shapes(
     `batch_shard` is already split by examples, but not yet by tokens or columns.
     `batch_size` is the global batch size.
     """
-    params = _trace_param_shapes(task)
-    tensors = _list_arrays(params, task.dims)
+    params = _trace_init(task.init)
+    tensors = _flatten_to_specs(params, task.dims)
     if task.user_optimizer is not None:  # Built-in optimizers freeze nothing.
         # With adapters, the base weights are constants of the loss and do not
         # contribute to the clipping norm.
@@ -222,21 +214,20 @@ def _trace_shapes(
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
     tensors = shard_tensors(tensors, axes)
-    sizes = {axis.name: axis.size for axis in axes}
-    local_tensors = tuple(to_local_tensor(tensor, sizes) for tensor in tensors)
+    axis_sizes = {axis.name: axis.size for axis in axes}
+    local_tensors = tuple(to_local_tensor(tensor, axis_sizes) for tensor in tensors)
     stored_tensors = [
-        to_local_tensor(drop_gathered_axes(tensor, axes), sizes) for tensor in tensors
+        to_local_tensor(drop_gathered_axes(tensor, axes), axis_sizes)
+        for tensor in tensors
     ]
-    token_shard = _shard_tokens(axes, batch_shard)
-    device_batch = shard_columns(axes, token_shard)
+    device_batch = shard_columns(axes, _shard_tokens(axes, batch_shard))
     owned_shapes = _find_owned_shapes(
-        scheme, local_tensors, _with_shapes(params, local_tensors)
+        scheme, local_tensors, _replace_shapes(params, local_tensors)
     )
     _check_optimizer(scheme, task, params, owned_shapes)
     optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
-    key = jax.eval_shape(lambda: jax.random.key(0))
-    variables = jax.eval_shape(get_variables_init(task), key)
-    stored_shapes = _with_shapes(params, stored_tensors)
+    variables = _trace_init(get_variables_init(task))
+    stored_shapes = _replace_shapes(params, stored_tensors)
     traffic = count_collectives(
         axes, tensors, task, stored_shapes, variables, device_batch, scheme.train
     )
@@ -245,64 +236,91 @@ def _trace_shapes(
         tensors=tensors,
         traffic=traffic,
         has_user_optimizer=has_user_optimizer,
-        optimizer_tensors=_list_arrays(optimizer_state),
+        optimizer_tensors=_flatten_to_specs(optimizer_state),
         optimizer_bytes=count_bytes(optimizer_state),
-        batch=batch_size,
+        batch_size=batch_size,
         batch_bytes=count_bytes(device_batch),
-        variables=_list_arrays(variables),
+        variables=_flatten_to_specs(variables),
         site_examples=task.site_examples,
     )
 
 
+def _find_owned_shapes(
+    scheme: Scheme, tensors: tuple[TensorSpec, ...], params: Any
+) -> Any:
+    """Returns the shapes that one device passes to the optimizer.
+
+    Args:
+        scheme: Scheme that may declare a parameter server.
+        tensors: Per-device parameter specs, in leaf order.
+        params: The same shapes as a pytree.
+
+    Returns:
+        `params`, or with a parameter server, a list holding one flat shard.
+    """
+    for block in scheme.replicas:
+        if isinstance(block.centralization, ParameterServer):
+            size = get_axis_size(scheme, block.axis)
+            wire = MessageRecorder().wire(block.axis, size)
+            # The shard layout is fixed for the run and must suit every scheduled codec.
+            codecs = tuple(phase.compression for phase in merge_schedules(block))
+            context = ExchangeContext(wire, tensors, all_compressions=codecs)
+            server = make_mixer(block.centralization, codecs[0], context).server
+            assert server is not None
+            return [jax.eval_shape(server.local_shard, jax.tree.leaves(params))]
+    return params
+
+
 def _check_optimizer(scheme: Scheme, task: Task, params: Any, shards: Any) -> None:
     """Checks that a user-defined optimizer treats `shards` like the full `params`."""
-    if task.user_optimizer is None:
-        return
-    descriptions = [
-        f"`parameter_server` over `{block.axis}`"
-        for block in scheme.replicas
-        if isinstance(block.centralization, ParameterServer)
-    ]
-    # One check covers all strategies. The error names the most restrictive one: a
-    # server, which flattens parameters, or otherwise a pipeline, which stacks them.
-    pipeline_first = sorted(
-        scheme.parallelism,
-        key=lambda block: not isinstance(block.strategy, vocabulary.Pipeline),
-    )
-    for parallel in pipeline_first:
-        if not isinstance(parallel.strategy, vocabulary.Ensemble):
-            descriptions.append(
-                f"`{term_name(parallel.strategy)} over {parallel.axis}`"
-            )
-    if descriptions:
+    strategy = _describe_strictest_sharding(scheme)
+    if task.user_optimizer is not None and strategy is not None:
         is_stacked = task.pipeline_parts is not None
         check_elementwise(
-            task.user_optimizer, params, shards, descriptions[0], is_stacked=is_stacked
+            task.user_optimizer, params, shards, strategy, is_stacked=is_stacked
         )
 
 
-def _with_shapes(params: Any, tensors: Sequence[TensorSpec]) -> Any:
+def _describe_strictest_sharding(scheme: Scheme) -> str | None:
+    """Names the setting that restricts the optimizer most, or None if nothing shards.
+
+    One check covers all strategies. Its error names a server, which flattens
+    parameters, or otherwise a pipeline, which stacks them.
+    """
+    for block in scheme.replicas:
+        if isinstance(block.centralization, ParameterServer):
+            return f"`parameter_server` over `{block.axis}`"
+    for parallel in scheme.parallelism:
+        if isinstance(parallel.strategy, vocabulary.Pipeline):
+            return f"`pipeline over {parallel.axis}`"
+    for parallel in scheme.parallelism:
+        if not isinstance(parallel.strategy, vocabulary.Ensemble):
+            return f"`{term_name(parallel.strategy)} over {parallel.axis}`"
+    return None
+
+
+def _replace_shapes(params: Any, tensors: Sequence[TensorSpec]) -> Any:
     """Returns a pytree like `params` whose leaves have the shapes of `tensors`."""
-    leaves, tree = jax.tree.flatten(params)
+    leaves, treedef = jax.tree.flatten(params)
     pairs = zip(tensors, leaves, strict=True)
     shapes = [jax.ShapeDtypeStruct(tensor.shape, leaf.dtype) for tensor, leaf in pairs]
-    return jax.tree.unflatten(tree, shapes)
+    return jax.tree.unflatten(treedef, shapes)
 
 
 def list_tensors(task: Task) -> tuple[TensorSpec, ...]:
     """Returns unsharded specs of the model's parameters, in pytree leaf order."""
-    return _list_arrays(_trace_param_shapes(task), task.dims)
+    return _flatten_to_specs(_trace_init(task.init), task.dims)
 
 
-def _trace_param_shapes(task: Task) -> Any:
-    """Returns the pytree of parameter shapes without allocating any array."""
+def _trace_init(init: Callable[[jax.Array], Any]) -> Any:
+    """Returns the shapes of `init(key)` without allocating any array."""
     key = jax.eval_shape(lambda: jax.random.key(0))
-    return jax.eval_shape(task.init, key)
+    return jax.eval_shape(init, key)
 
 
-def _list_arrays(tree: Any, dims: Any = None) -> tuple[TensorSpec, ...]:
+def _flatten_to_specs(tree: Any, dims: Any = None) -> tuple[TensorSpec, ...]:
     """Flattens a pytree to specs. `dims` is an optional matching tree of dim names."""
-    leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
+    leaves = jax.tree.leaves_with_path(tree)
     dims_by_leaf = jax.tree.leaves(dims, is_leaf=lambda node: isinstance(node, tuple))
     dims_by_leaf = dims_by_leaf if dims else [()] * len(leaves)
     return tuple(

@@ -9,16 +9,15 @@ which computes the possibly compressed mean.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.features import find_features_axis
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
-from diamond.compiler.plan import MeshAxis, Plan
+from diamond.compiler.plan import Exchange, MeshAxis, Plan, Subject
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.dsl import vocabulary
 from diamond.dsl.syntax.printer import format_term
@@ -27,75 +26,88 @@ from diamond.dsl.syntax.printer import format_term
 def write_equations(plan: Plan) -> Plan:
     """Returns `plan` with `equations` filled in. Must run after `place_exchanges`."""
     exchanges = bind_exchanges(plan, MessageRecorder().wire)
-    # Forward and backward pass.
-    strategies = [axis.strategy for axis in plan.axes]
-    balance = sum(
-        term.balance for term in strategies if isinstance(term, vocabulary.Expert)
+    equations = (
+        *_write_gradient(plan),
+        *_write_reduce_scatter(plan),
+        *_write_exchanges(exchanges, "gradients"),
+        *_write_update(plan),
+        *_write_exchanges(exchanges, "parameters"),
+        *_write_all_gather(plan),
+        *_write_evaluation(plan),
     )
+    return replace(plan, equations=equations)
+
+
+def _write_gradient(plan: Plan) -> Iterator[str]:
+    """Yields the forward and backward pass."""
+    moe_by_axis = {
+        axis: axis.strategy
+        for axis in plan.axes
+        if isinstance(axis.strategy, vocabulary.Expert)
+    }
+    balance = sum(moe.balance for moe in moe_by_axis.values())
     loss = "the mean loss"
     if balance:
         loss += f" + {balance:g} imbalance of experts"
-    lines = [f"g = gradient of {loss} at x over {_describe_batch_shard(plan)}"]
-    for axis in plan.axes:
-        if isinstance(axis.strategy, vocabulary.Expert):
-            lines += _describe_routing(plan, axis, axis.strategy)
-    # Gradient reduction: first within a replica, then between replicas.
-    zero_axes = [a for a in plan.axes if isinstance(a.strategy, vocabulary.Zero)]
-    compressed = make_compressed_reduce_scatter(plan.axes, plan.tensors)
-    if compressed is not None:
-        lines += compressed.equations()
-    else:
-        lines += [
-            f"g <- this device's shard of mean over {axis.name} of g"
-            for axis in zero_axes
-        ]
-    for bound in exchanges:
-        if bound.exchange.subject == "gradients":
-            lines += _write_exchange(bound)
-    # Optimizer update, followed by parameter synchronization.
-    if plan.clip is not None:
-        lines.append(f"g <- g min(1, {plan.clip:g}/|g|), |g| over all parameters")
-    optimizer = format_term(plan.optimizer) if plan.optimizer else "your optimizer"
-    lines.append(f"x <- {optimizer} on g")
-    for bound in exchanges:
-        if bound.exchange.subject == "parameters":
-            lines += _write_exchange(bound)
-    lines += [
-        f"x <- the shards of x, put together over {axis.name}"
-        for axis in zero_axes
-        if is_gathered_after_update(axis)
+    yield f"g = gradient of {loss} at x over {_describe_batch_shard(plan)}"
+    for axis, moe in moe_by_axis.items():
+        yield from _write_routing(plan, axis, moe)
+
+
+def _write_reduce_scatter(plan: Plan) -> Iterable[str]:
+    """Returns ZeRO's reduction of the gradient within a replica."""
+    reduce_scatter = make_compressed_reduce_scatter(plan.axes, plan.tensors)
+    if reduce_scatter is not None:
+        return reduce_scatter.equations()
+    return [
+        f"g <- this device's shard of mean over {axis.name} of g"
+        for axis in plan.axes
+        if isinstance(axis.strategy, vocabulary.Zero)
     ]
-    # The remaining lines only affect evaluation.
+
+
+def _write_update(plan: Plan) -> Iterator[str]:
+    if plan.clip is not None:
+        yield f"g <- g min(1, {plan.clip:g}/|g|), |g| over all parameters"
+    optimizer = format_term(plan.optimizer) if plan.optimizer else "your optimizer"
+    yield f"x <- {optimizer} on g"
+
+
+def _write_all_gather(plan: Plan) -> Iterator[str]:
+    for axis in plan.axes:
+        if is_gathered_after_update(axis):
+            yield f"x <- the shards of x, put together over {axis.name}"
+
+
+def _write_evaluation(plan: Plan) -> Iterator[str]:
+    """Yields the lines that only affect evaluation."""
     if plan.average_decay is not None:
-        lines.append(
+        yield (
             f"a <- d a + (1 - d) x, d = min({plan.average_decay:g}, (1 + n)/(10 + n)) "
             "after step n; a is evaluated"
         )
-    ensemble = find_ensemble_axis(plan.axes)
-    if ensemble is not None:
-        assert isinstance(ensemble.strategy, vocabulary.Ensemble)
-        lines.append(
-            f"evaluated: the class that most members over {ensemble.name} predict"
-            if ensemble.strategy.consolidation == "vote"
-            else f"evaluated: mean over {ensemble.name} of what each member predicts"
-        )
-    return replace(plan, equations=tuple(lines))
+    for axis in plan.axes:
+        match axis.strategy:
+            case vocabulary.Ensemble(consolidation="vote"):
+                yield f"evaluated: the class that most members over {axis.name} predict"
+            case vocabulary.Ensemble():
+                yield f"evaluated: mean over {axis.name} of what each member predicts"
 
 
-def _describe_routing(
-    plan: Plan, axis: MeshAxis, term: vocabulary.Expert
-) -> Iterator[str]:
+def _write_routing(plan: Plan, axis: MeshAxis, moe: vocabulary.Expert) -> Iterator[str]:
     """Yields lines on the routing group and expert capacity of an MoE layer."""
-    microbatches = plan.accumulate * count_microbatches(plan.axes)
+    num_microbatches = plan.accumulate * count_microbatches(plan.axes)
     # Capacity applies to the tokens that one device processes in one microbatch.
-    examples = plan.repeats * plan.batch // (plan.num_batch_shards * microbatches)
+    num_examples = (
+        plan.repeats * plan.batch // (plan.num_batch_shards * num_microbatches)
+    )
     num_token_shards = math.prod(a.size for a in plan.axes if a.splits_tokens)
     tokens = "T tokens" if num_token_shards == 1 else "the T tokens that a device has"
     yield (
-        f"{tokens} of {examples} examples are routed together, each to {term.top_k} of "
-        f"{term.experts} experts"
+        f"{tokens} of {num_examples} examples are routed together, each to {moe.top_k} "
+        f"of {moe.experts} experts"
     )
-    capacity = f"ceil({term.capacity:g} x {term.top_k} T/{term.experts})"
+    capacity = f"ceil({moe.capacity:g} x {moe.top_k} T/{moe.experts})"
     yield f"an expert takes {capacity} of them, T at most"
     if axis.size > 1:
         yield f"g <- mean over {axis.name} of g"
@@ -103,44 +115,63 @@ def _describe_routing(
 
 def _describe_batch_shard(plan: Plan) -> str:
     """Describes one device's part of the batch, e.g. "64 of 256 examples"."""
-    examples = plan.repeats * plan.batch // plan.num_batch_shards
-    text = f"{examples} of {plan.batch} examples"
+    num_examples = plan.repeats * plan.batch // plan.num_batch_shards
+    text = f"{num_examples} of {plan.batch} examples"
     num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     if num_token_shards > 1:
         text += f", 1/{num_token_shards} of the tokens of each"
     features_axis = find_features_axis(plan.axes)
     if features_axis:
         text += f", 1/{features_axis.size} of the columns of each"
-    microbatches = plan.accumulate * count_microbatches(plan.axes)
-    if microbatches > 1:
-        text += f", in {microbatches} microbatches of {examples // microbatches}"
+    num_microbatches = plan.accumulate * count_microbatches(plan.axes)
+    if num_microbatches > 1:
+        microbatch_size = num_examples // num_microbatches
+        text += f", in {num_microbatches} microbatches of {microbatch_size}"
     return text
 
 
-def _write_exchange(bound: BoundExchange) -> list[str]:
-    """Returns a header with the timing of an exchange, then its indented equations."""
-    exchange, agreement = bound.exchange, bound.exchange.agreement
+def _write_exchanges(
+    exchanges: Iterable[BoundExchange], subject: Subject
+) -> Iterator[str]:
+    """Yields a header and indented equations for each exchange of `subject`."""
+    for bound in exchanges:
+        if bound.exchange.subject != subject:
+            continue
+        yield f"{bound.exchange.name}, {_describe_timing(bound.exchange)}:"
+        for equation in bound.rule.equations:
+            lines = _expand_mean(equation, bound.mixer.equations)
+            yield from (f"  {line}" for line in lines)
+        axis = bound.exchange.agreement.axis
+        if bound.rule.optimizer_state == "average":
+            yield f"  optimizer's state <- its mean over {axis}"
+        elif bound.rule.optimizer_state == "reset":
+            yield f"  optimizer's state <- begun afresh on {axis}"
+
+
+def _describe_timing(exchange: Exchange) -> str:
+    agreement = exchange.agreement
     timing = "every step" if exchange.every == 1 else f"every {exchange.every} steps"
     if agreement.start:
         timing += f" from step {agreement.start}"
     if agreement.stop is not None:
         timing += f" until step {agreement.stop}"
-    lines = [f"{exchange.name}, {timing}:"]
-    for equation in bound.rule.equations:
-        assignment, mean, remainder = equation.partition("mean[")
-        if not mean:
-            lines.append(f"  {equation}")
-            continue
-        # Expand `target <- mean[operand]` with the mixer's templates, in which `{x}` is
-        # the input and `{y}` the result. Compound operands need parentheses.
-        operand = remainder.removesuffix("]")
-        target = assignment.replace("<-", "").replace("=", "").strip()
-        argument = operand if len(operand) == 1 else f"({operand})"
-        for line in bound.mixer.equations:
-            text = line.replace("{y} =", assignment.rstrip()).replace("{x}", argument)
-            lines.append("  " + text.replace("{y}", target))
-    changes = {"average": "its mean over", "reset": "begun afresh on"}
-    if bound.rule.optimizer_state != "keep":
-        change = changes[bound.rule.optimizer_state]
-        lines.append(f"  optimizer's state <- {change} {agreement.axis}")
-    return lines
+    return timing
+
+
+def _expand_mean(equation: str, templates: Iterable[str]) -> list[str]:
+    """Expands `target <- mean[operand]`, and leaves other equations unchanged.
+
+    In the mixer's `templates`, `{x}` is the input and `{y}` the result.
+    """
+    if "mean[" not in equation:
+        return [equation]
+    assignment, _, operand = equation.removesuffix("]").partition("mean[")
+    target = assignment.replace("<-", "").replace("=", "").strip()
+    if len(operand) > 1:  # Compound operands need parentheses.
+        operand = f"({operand})"
+    return [
+        template.replace("{y} =", assignment.rstrip())
+        .replace("{x}", operand)
+        .replace("{y}", target)
+        for template in templates
+    ]

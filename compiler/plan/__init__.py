@@ -6,7 +6,7 @@ round-trip through text (see `text.py`). The main nodes are:
 
     MeshAxis         an axis of the device mesh and its role
     TensorSpec       the shape, dtype and sharding of a parameter
-    Agreement        the synchronization settings of one axis for a range of steps
+    Agreement        the exchange settings of one axis for a range of steps
     Exchange         an agreement scheduled within the step, with its messages
     StrategyTraffic  the collectives among the devices that share one replica
     Message          a single collective: operation, dtype and element count

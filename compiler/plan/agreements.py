@@ -1,13 +1,14 @@
 """Flattens the schedules of a replica axis into a sequence of agreements.
 
 A `replicas` block has three clauses: centralization (the topology), consistency (the
-synchronization rule) and compression (the codec). Each clause can change during a run
+exchange rule) and compression (the codec). Each clause can change during a run
 on an independent schedule, and some codecs add built-in warm-up stages.
 `merge_schedules` splits the run at every such change, so that later passes only see
 *agreements*: step ranges in which all three settings are constant.
 """
 
 from dataclasses import replace
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 from diamond.compiler.plan import Agreement
@@ -52,30 +53,27 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
         >>> [(agreement.start, agreement.stop) for agreement in merged]
         [(0, 10), (10, None)]
     """
-    centralizations: tuple[Phase[Any], ...] = list_phases(block.centralization)
-    consistencies: tuple[Phase[Any], ...] = list_phases(block.consistency)
+    topologies: tuple[Phase[Any], ...] = list_phases(block.centralization)
+    rules: tuple[Phase[Any], ...] = list_phases(block.consistency)
     codecs = expand_codec_phases(block.compression)
-    boundaries = {phase.start for phase in (*centralizations, *consistencies)}
+    boundaries = {phase.start for phase in (*topologies, *rules)}
     boundaries.update(phase.start for phase in codecs)
     starts = sorted(boundaries)
-    merged: list[Agreement] = []
-    last_key: tuple[object, ...] | None = None
-    for start, stop in zip(starts, [*starts[1:], None], strict=True):
-        rule_index = _find_phase_index(consistencies, start)
-        rule = consistencies[rule_index]
-        centralization = centralizations[
-            _find_phase_index(centralizations, start)
-        ].value
+    agreements: list[Agreement] = []
+    previous_key: tuple[object, ...] | None = None
+    codec_index = codec_start = 0
+    for start, stop in zip_longest(starts, starts[1:]):
+        rule_index = _find_phase_index(rules, start)
+        rule = rules[rule_index]
+        topology = topologies[_find_phase_index(topologies, start)]
         codec = codecs[_find_phase_index(codecs, start)]
-        key = _codec_state_key(centralization, rule, codec)
+        state_key = _make_state_key(topology.value, rule, codec)
         # Codec state, such as the error-feedback residual, is reinitialized at a
         # boundary unless the previous agreement's state is still meaningful.
-        codec_index = len(merged)
-        codec_start = start
-        if key == last_key:
-            codec_index, codec_start = merged[-1].codec_index, merged[-1].codec_start
-        last_key = key
-        merged.append(
+        if state_key != previous_key:
+            codec_index, codec_start = len(agreements), start
+        previous_key = state_key
+        agreements.append(
             Agreement(
                 axis=block.axis,
                 start=start,
@@ -84,12 +82,12 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
                 rule_start=rule.start,
                 codec_index=codec_index,
                 codec_start=codec_start,
-                centralization=centralization,
+                centralization=topology.value,
                 consistency=rule.value,
                 compression=codec.value,
             )
         )
-    return tuple(merged)
+    return tuple(agreements)
 
 
 def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
@@ -111,42 +109,44 @@ def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
     phases: list[CodecPhase] = []
     for origin, phase in enumerate(list_phases(compression)):
         start = phase.start
-        for value, length in _list_stages(phase.value):
-            stop = phase.stop if length is None else start + length
-            if stop is None:  # The final stage of the final phase.
-                phases.append(CodecPhase(value, start, None, origin))
-                break
+        for codec, num_steps in _list_warmup_stages(phase.value):
+            stop = start + num_steps
             if phase.stop is not None:  # The user's phase may end during the warm-up.
                 stop = min(stop, phase.stop)
-            if stop > start:
-                phases.append(CodecPhase(value, start, stop, origin))
-                start = stop
-    return tuple(phases)
+            phases.append(CodecPhase(codec, start, stop, origin))
+            start = stop
+        phases.append(CodecPhase(_drop_warmup(phase.value), start, phase.stop, origin))
+    return tuple(phase for phase in phases if phase.start != phase.stop)
 
 
-def _list_stages(codec: Compression) -> list[tuple[Compression, int | None]]:
-    """Returns `(codec, num_steps)` per warm-up stage, then `(final codec, None)`."""
+def _list_warmup_stages(codec: Compression) -> list[tuple[Compression, int]]:
+    """Returns `(codec, num_steps)` for each stage of a codec's warm-up."""
     match codec:
-        case vocabulary.PowerSgd(start=start):
-            dense = vocabulary.NoCompression()
-            return [(dense, start), (replace(codec, start=0), None)]
-        case vocabulary.OneBit(start=start):
-            # Both stages are `OneBit`, so the momentum accumulated during the dense
-            # warm-up carries over (see `_codec_state_key`).
-            return [(codec, start), (replace(codec, start=0), None)]
+        case vocabulary.PowerSgd():
+            return [(vocabulary.NoCompression(), codec.start)]
+        case vocabulary.OneBit():
+            # The dense warm-up is a `OneBit` too, so the momentum that it accumulates
+            # carries over (see `_make_state_key`).
+            return [(codec, codec.start)]
         case vocabulary.Dgc(warmup=warmup):
-            final = replace(codec, warmup=0)
-            stages = []
+            stages: list[tuple[Compression, int]] = []
             for index, density in enumerate(DGC_DENSITIES):
                 # Four nearly equal lengths that add up to exactly `warmup`.
-                length = warmup * (index + 1) // 4 - warmup * index // 4
-                stage = replace(final, density=max(density, codec.density))
-                stages.append((stage, length))
-            return [*stages, (final, None)]
-    return [(codec, None)]
+                num_steps = warmup * (index + 1) // 4 - warmup * index // 4
+                stage = replace(codec, warmup=0, density=max(density, codec.density))
+                stages.append((stage, num_steps))
+            return stages
+    return []
 
 
-def _codec_state_key(
+def _drop_warmup(codec: Compression) -> Compression:
+    """Returns the codec that is active after the warm-up."""
+    if isinstance(codec, vocabulary.PowerSgd | vocabulary.OneBit):
+        return replace(codec, start=0)
+    return replace(codec, warmup=0) if isinstance(codec, vocabulary.Dgc) else codec
+
+
+def _make_state_key(
     centralization: Centralization, rule: Phase[Any], codec: CodecPhase
 ) -> tuple[object, ...]:
     """Returns a key that is equal for adjacent agreements that share codec state.

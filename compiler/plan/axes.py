@@ -32,7 +32,7 @@ class MeshAxis:
             otherwise empty.
         repeats: Number of consecutive members that receive the same examples. Greater
             than 1 only with gradient coding (`coded`).
-        has_quorum: Whether a sync round may proceed without late members, which then
+        has_quorum: Whether a round may proceed without late members, which then
             contribute to a later round.
     """
 
@@ -113,12 +113,12 @@ class TensorSpec:
         return math.prod(self.shape)
 
 
-def to_local_tensor(tensor: TensorSpec, sizes: Mapping[str, int]) -> TensorSpec:
+def to_local_tensor(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> TensorSpec:
     """Returns the spec of the shard that a single device holds.
 
     Args:
         tensor: Global spec. Each sharded dim must be divisible by its shard count.
-        sizes: Size of each mesh axis, by name.
+        axis_sizes: Size of each mesh axis, by name.
 
     Returns:
         A spec with the per-device shape and no sharding.
@@ -130,6 +130,10 @@ def to_local_tensor(tensor: TensorSpec, sizes: Mapping[str, int]) -> TensorSpec:
     """
     if not tensor.cuts:
         return tensor
-    num_shards = [math.prod(sizes[axis] for axis in axes) for axes in tensor.cuts]
-    shape = tuple(size // n for size, n in zip(tensor.shape, num_shards, strict=True))
+    shard_counts = [
+        math.prod(axis_sizes[axis] for axis in axes) for axes in tensor.cuts
+    ]
+    shape = tuple(
+        size // count for size, count in zip(tensor.shape, shard_counts, strict=True)
+    )
     return replace(tensor, shape=shape, cuts=())

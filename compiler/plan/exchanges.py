@@ -1,6 +1,6 @@
 """Plan nodes that describe when and how replicas synchronize.
 
-An `Agreement` holds the user's synchronization settings for one mesh axis and one range
+An `Agreement` holds the user's exchange settings for one mesh axis and one range
 of steps. The compiler passes turn it into one `Exchange` per model fragment, which adds
 the timing and the collectives. One execution of an exchange is a *round*.
 
@@ -14,7 +14,7 @@ from typing import Literal
 
 from diamond.compiler.plan.messages import Message
 from diamond.dsl import vocabulary
-from diamond.dsl.vocabulary import scheme as families
+from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
 
 Subject = Literal["gradients", "parameters"]
 Route = Literal["sum", "gather", "two_phase", "ring", "tree", "server", "neighbours"]
@@ -27,7 +27,7 @@ CORRECT_DRIFT = -2  # Apply a drift correction, such as SCAFFOLD, between two ro
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The synchronization settings of one axis for `start <= step < stop`.
+    """The exchange settings of one axis for `start <= step < stop`.
 
     Attributes:
         axis: Name of the mesh axis.
@@ -35,12 +35,12 @@ class Agreement:
         stop: Last step, exclusive, or None for the rest of the run.
         rule_index: Index of the active phase of the consistency schedule. Agreements
             with the same index share the rule's state.
-        rule_start: First step of that phase, from which sync periods are counted.
+        rule_start: First step of that phase, from which exchange periods are counted.
         codec_index: Index, within this axis, of the agreement that initialized the
             codec state. Agreements with the same index share that state.
         codec_start: First step of that agreement.
         centralization: Topology, e.g. all-reduce, parameter server or gossip.
-        consistency: Synchronization rule, e.g. synchronous or local SGD.
+        consistency: Consistency rule, e.g. synchronous or local SGD.
         compression: Codec applied to the communicated values.
     """
 
@@ -51,9 +51,9 @@ class Agreement:
     rule_start: int
     codec_index: int
     codec_start: int
-    centralization: families.Centralization
-    consistency: families.Consistency
-    compression: families.Compression
+    centralization: Centralization
+    consistency: Consistency
+    compression: Compression
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +63,12 @@ class Exchange:
     Attributes:
         name: Unique label `axis.subject`, with a numeric suffix if needed. It is also
             the named scope of the compiled collectives.
-        subject: Whether gradients or parameters are synchronized.
+        subject: Whether gradients or parameters are exchanged.
         every: Number of steps between rounds.
         offset: Number of steps from `agreement.rule_start` to the first round.
         agreement: Settings and step range that the exchange implements.
-        fragment: Index of the model fragment, if layers sync in staggered groups.
-        leaves: Ascending indices into `Plan.tensors` of the synchronized tensors.
+        fragment: Index of the model fragment, if layers are sent in staggered groups.
+        leaves: Ascending indices into `Plan.tensors` of the exchanged tensors.
         delay: Number of steps between computing a mean and applying it.
         cycle: Pattern index of successive rounds, repeated cyclically.
         route: Reduction algorithm. `sum` is a native all-reduce, `gather` sends every
@@ -117,22 +117,26 @@ class Exchange:
     def first_due_step(self) -> int | None:
         """The step of the first round, or None if the agreement ends before it."""
         agreement = self.agreement
-        first = agreement.rule_start + self.offset
+        first_step = agreement.rule_start + self.offset
         # The rule may predate this agreement. Skip the rounds that already happened.
-        first += len(range(first, agreement.start, self.every)) * self.every
-        is_over = agreement.stop is not None and first >= agreement.stop
-        return None if is_over else first
+        first_step += len(range(first_step, agreement.start, self.every)) * self.every
+        is_over = agreement.stop is not None and first_step >= agreement.stop
+        return None if is_over else first_step
 
-    def due_steps(self, steps: int) -> range:
-        """Returns the steps at which a round is due in a run of length `steps`."""
+    def due_steps(self, num_steps: int) -> range:
+        """Returns the steps at which a round is due in a run of `num_steps`."""
         if self.first_due_step is None:
             return range(0)
-        stop = steps if self.agreement.stop is None else min(self.agreement.stop, steps)
+        stop = (
+            num_steps
+            if self.agreement.stop is None
+            else min(self.agreement.stop, num_steps)
+        )
         return range(self.first_due_step, stop, self.every)
 
-    def num_due(self, steps: int) -> int:
-        """Returns the number of rounds in a run of length `steps`."""
-        return len(self.due_steps(steps))
+    def num_due(self, num_steps: int) -> int:
+        """Returns the number of rounds in a run of `num_steps`."""
+        return len(self.due_steps(num_steps))
 
     @property
     def resets_optimizer(self) -> bool:
@@ -150,24 +154,27 @@ class Exchange:
         """Returns the messages sent with `pattern`. Pseudo-patterns send none."""
         return tuple(message for message in self.messages if message.turn == pattern)
 
-    def message_rates(self, steps: int) -> tuple[tuple[Message, float], ...]:
-        """Returns `(message, mean sends per step)` for a run of length `steps`."""
+    def message_rates(self, num_steps: int) -> tuple[tuple[Message, float], ...]:
+        """Returns `(message, mean sends per step)` for a run of `num_steps`."""
         agreement = self.agreement
         cycle_length = len(self.cycle)
-        num_cycles, remainder = divmod(self.num_due(steps), cycle_length)
+        num_cycles, remainder = divmod(self.num_due(num_steps), cycle_length)
         # An agreement that inherits codec state resumes in the middle of the cycle.
         first_round = self._count_rounds(agreement.codec_start, agreement.start)
-        counts = {
+        rounds_by_pattern = {
             pattern: num_cycles * self.cycle.count(pattern) for pattern in self.cycle
         }
         for round_index in range(first_round, first_round + remainder):
-            counts[self.cycle[round_index % cycle_length]] += 1
+            rounds_by_pattern[self.cycle[round_index % cycle_length]] += 1
         return tuple(
-            (message, counts[message.turn] / steps) for message in self.messages
+            (message, rounds_by_pattern[message.turn] / num_steps)
+            for message in self.messages
         )
 
     def _count_rounds(self, start: int, stop: int) -> int:
         """Counts the rounds due at `start <= step < stop`."""
-        first = self.agreement.rule_start + self.offset
+        first_step = self.agreement.rule_start + self.offset
         # Each quotient is the index of the last round before that step.
-        return (stop - 1 - first) // self.every - (start - 1 - first) // self.every
+        return (stop - 1 - first_step) // self.every - (
+            start - 1 - first_step
+        ) // self.every

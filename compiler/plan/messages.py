@@ -6,7 +6,7 @@ parallelism strategy such as ZeRO, belong to a `StrategyTraffic`. Both use HLO's
 for operations and dtypes so that they can be compared with the compiled program.
 """
 
-import functools
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -122,22 +122,18 @@ def select_busiest_traffic(
     Stages send different amounts, and cost estimates use the worst case by operand
     bytes. Traffic that is common to all devices is always included.
     """
-
-    def sent_bytes(axis: str, stage: int) -> int:
-        return sum(
-            message.operand_bytes
-            for item in traffic
-            if item.axis == axis and stage in item.stages
-            for message in item.messages
-        )
-
-    stages = sorted({stage for item in traffic for stage in item.stages})
-    axes = {item.axis for item in traffic if item.stages}
+    stage_bytes: dict[str, Counter[int]] = defaultdict(Counter)
+    for group in traffic:
+        num_bytes = sum(message.operand_bytes for message in group.messages)
+        for stage in group.stages:
+            stage_bytes[group.axis][stage] += num_bytes
+    # Sorting breaks ties in favor of the first stage.
     busiest_stages = {
-        axis: max(stages, key=functools.partial(sent_bytes, axis)) for axis in axes
+        axis: max(sorted(totals), key=lambda stage: totals[stage])
+        for axis, totals in stage_bytes.items()
     }
     return tuple(
-        item
-        for item in traffic
-        if not item.stages or busiest_stages[item.axis] in item.stages
+        group
+        for group in traffic
+        if not group.stages or busiest_stages[group.axis] in group.stages
     )

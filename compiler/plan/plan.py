@@ -9,7 +9,7 @@ step, so one plan may compile to several programs (see `list_step_variants`).
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from diamond.compiler.plan.axes import MeshAxis, TensorSpec, to_local_tensor
@@ -59,7 +59,7 @@ class Plan:
         variables: Non-trainable model state such as batch statistics, which has the
             same size on every device.
         traffic: Collectives issued by parallelism strategies within a replica.
-        agreements: Synchronization settings for each replica axis and step range.
+        agreements: Exchange settings for each replica axis and step range.
         exchanges: Exchanges in execution order: gradients, then parameters, each from
             the innermost axis outwards.
         memory: Per-device memory breakdown.
@@ -151,10 +151,11 @@ class Plan:
 
         If the load is uneven, the figure is the most that any device sends or receives.
         """
-        total = {axis.name: 0.0 for axis in self.axes}
-        for axis, message, rate in self._all_message_rates():
-            total[axis.name] += message.wire_bytes(axis.size) * rate
-        return total
+        bytes_by_axis = {axis.name: 0.0 for axis in self.axes}
+        for axis in self.axes:
+            for message, rate in self._iter_axis_rates(axis):
+                bytes_by_axis[axis.name] += message.wire_bytes(axis.size) * rate
+        return bytes_by_axis
 
     def wire_seconds(self) -> dict[str, float]:
         """Returns the mean communication time per step, by axis name.
@@ -162,11 +163,11 @@ class Plan:
         The estimate assumes no overlap with computation. Axes without a declared
         bandwidth are omitted.
         """
-        seconds = {axis.name: 0.0 for axis in self.axes if axis.bandwidth}
-        for axis, message, rate in self._all_message_rates():
-            if axis.bandwidth:
-                seconds[axis.name] += _transfer_seconds(axis, message) * rate
-        return seconds
+        return {
+            axis.name: _estimate_seconds(axis, self._iter_axis_rates(axis))
+            for axis in self.axes
+            if axis.bandwidth
+        }
 
     def exchange_seconds(self, exchange: Exchange) -> float | None:
         """Returns the mean time per step that `exchange` occupies the link of its axis.
@@ -176,12 +177,10 @@ class Plan:
         axis = self.axis(exchange.agreement.axis)
         if not axis.bandwidth:
             return None
-        rates = self._message_rates(self.exchanges.index(exchange))
-        return sum(
-            _transfer_seconds(axis, message) * rate
-            for message, rate in rates
-            # A message that names an axis uses a different link.
-            if not message.axis
+        rates = self._iter_exchange_rates(self.exchanges.index(exchange))
+        # A message that names an axis uses a different link.
+        return _estimate_seconds(
+            axis, [(message, rate) for message, rate in rates if not message.axis]
         )
 
     def messages_at(
@@ -194,56 +193,61 @@ class Plan:
                 with no messages.
         """
         # Negative patterns stand for local work, which neither sends nor resets.
-        sending = {name for name, pattern in due.items() if pattern >= 0}
+        sender_names = {name for name, pattern in due.items() if pattern >= 0}
         for index, exchange in enumerate(self.exchanges):
-            if exchange.name not in sending:
+            if exchange.name not in sender_names:
                 yield exchange, ()
                 continue
             messages = exchange.messages_of(due[exchange.name])
             # Averaging optimizer state is pointless if an outer axis resets that state
             # later in the same step.
-            outer = self.exchanges[index + 1 :]
-            if any(other.resets_optimizer and other.name in sending for other in outer):
+            if any(
+                outer.name in sender_names for outer in self._list_later_resets(index)
+            ):
                 messages = tuple(m for m in messages if not m.is_optimizer_state)
             yield exchange, messages
 
-    def _message_rates(self, index: int) -> Iterator[tuple[Message, float]]:
+    def _list_later_resets(self, index: int) -> list[Exchange]:
+        """Returns the exchanges after the `index`-th that reset the optimizer."""
+        return [
+            outer for outer in self.exchanges[index + 1 :] if outer.resets_optimizer
+        ]
+
+    def _iter_exchange_rates(self, index: int) -> Iterator[tuple[Message, float]]:
         """Yields `(message, mean sends per step)` for `self.exchanges[index]`."""
         exchange = self.exchanges[index]
         due_steps = exchange.due_steps(self.steps)
         # Discount the rounds in which `messages_at` skips the optimizer state.
-        resets = {
-            step
-            for other in self.exchanges[index + 1 :]
-            if other.resets_optimizer
-            for step in other.due_steps(self.steps)
-            if step in due_steps
-        }
+        reset_steps: set[int] = set()
+        for outer in self._list_later_resets(index):
+            reset_steps.update(
+                step for step in outer.due_steps(self.steps) if step in due_steps
+            )
         for message, rate in exchange.message_rates(self.steps):
-            if message.is_optimizer_state and resets:
-                rate *= 1 - len(resets) / len(due_steps)
+            if message.is_optimizer_state and reset_steps:
+                rate *= 1 - len(reset_steps) / len(due_steps)
             yield message, rate
 
-    def _all_message_rates(self) -> list[tuple[MeshAxis, Message, float]]:
-        """Lists `(axis, message, mean sends per step)` for the busiest devices."""
-        strategy_rates = [
-            (self.axis(name), message, 1.0)
-            for traffic in select_busiest_traffic(self.traffic)
-            for name in traffic.axes
-            for message in traffic.messages
-        ]
-        return strategy_rates + [
-            (self.axis(message.axis or exchange.agreement.axis), message, rate)
-            for index, exchange in enumerate(self.exchanges)
-            for message, rate in self._message_rates(index)
-        ]
+    def _iter_axis_rates(self, axis: MeshAxis) -> Iterator[tuple[Message, float]]:
+        """Yields `(message, mean sends per step)` for the busiest device of an axis."""
+        for traffic in select_busiest_traffic(self.traffic):
+            if axis.name in traffic.axes:
+                yield from ((message, 1.0) for message in traffic.messages)
+        for index, exchange in enumerate(self.exchanges):
+            for message, rate in self._iter_exchange_rates(index):
+                if axis.name == (message.axis or exchange.agreement.axis):
+                    yield message, rate
 
 
-def _transfer_seconds(axis: MeshAxis, message: Message) -> float:
-    """Estimates a message's duration as `bits / bandwidth + hops * latency`."""
+def _estimate_seconds(axis: MeshAxis, rates: Iterable[tuple[Message, float]]) -> float:
+    """Estimates the time per step, at `bits / bandwidth + hops * latency` a message."""
     assert axis.bandwidth
-    transmission = message.wire_bytes(axis.size) * 8 / axis.bandwidth
-    return transmission + message.hops(axis.size) * (axis.latency or 0.0)
+    seconds = 0.0
+    for message, rate in rates:
+        transmission = message.wire_bytes(axis.size) * 8 / axis.bandwidth
+        latency = message.hops(axis.size) * (axis.latency or 0.0)
+        seconds += (transmission + latency) * rate
+    return seconds
 
 
 # The `(name, pattern)` of every exchange that is active at one step. It is hashable

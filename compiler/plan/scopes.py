@@ -4,7 +4,7 @@ Collectives are traced under `jax.named_scope`, and the scope survives in jaxpr 
 metadata. This lets the compiler attribute each collective to a node of the plan (its
 intermediate representation) and verify the predicted traffic. There are two forms:
 
-    diamond:NAME    The collective belongs to the replica synchronization (exchange)
+    diamond:NAME    The collective belongs to the exchange between replicas
                     or parallelism strategy called NAME.
     turns:A,BofN    The collective is in a branch of an N-tick pipeline loop. Stage 0
                     takes the branch A times, stage 1 takes it B times, and so on.
@@ -21,7 +21,7 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.dsl.vocabulary.tables import term_name
 
 SCOPE = "diamond:"
-F = TypeVar("F", bound=Callable[..., Any])
+StepFn = TypeVar("StepFn", bound=Callable[..., Any])
 _BRANCH_PREFIX = "turns:"
 _MAX_READABLE_CHARS = 60
 _SCOPE_PATTERN = re.compile(SCOPE + r"([\w.]+)")
@@ -76,7 +76,7 @@ def parse_branch_fractions(name_stack: str) -> tuple[Fraction, ...]:
     return tuple(Fraction(int(count), int(num_ticks)) for count in counts.split(","))
 
 
-def name_program(step_fn: F, plan: Plan, due: DueExchanges) -> F:
+def name_program(step_fn: StepFn, plan: Plan, due: DueExchanges) -> StepFn:
     """Names a step function, and hence its XLA module, after the scopes it contains.
 
     JAX's compilation cache ignores metadata, so it could return an otherwise identical
@@ -91,10 +91,11 @@ def name_program(step_fn: F, plan: Plan, due: DueExchanges) -> F:
     Returns:
         `step_fn` itself.
     """
-    exchanges = [e.name for e in plan.exchanges if e.name in dict(due)]
-    step_fn.__name__ = _make_module_name(
-        [*exchanges, *(item.name for item in plan.traffic)]
-    )
+    scopes = [
+        exchange.name for exchange in plan.exchanges if exchange.name in dict(due)
+    ]
+    scopes += [traffic.name for traffic in plan.traffic]
+    step_fn.__name__ = _make_module_name(scopes)
     return step_fn
 
 

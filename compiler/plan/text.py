@@ -69,22 +69,22 @@ def parse_plan(text: str) -> Plan:
         True
     """
     root: dict[str, Any] = {}
-    stack: list[dict[str, Any]] = []
+    ancestors: list[dict[str, Any]] = []
     for line_number, line in enumerate(text.splitlines(), start=1):
         if not line.strip():
             continue
         depth = (len(line) - len(line.lstrip())) // 2
         keyword, data = _parse_line(line.strip(), line_number)
         # Keep only the ancestors of this line, leaving its parent on top.
-        del stack[depth:]
-        if not stack and keyword == "plan":
+        del ancestors[depth:]
+        if not ancestors and keyword == "plan":
             root = data
-        elif stack and len(stack) == depth and keyword in _FIELD_BY_KEYWORD:
-            item = data["text"] if keyword == "equation" else data
-            stack[-1][_FIELD_BY_KEYWORD[keyword]].append(item)
+        elif ancestors and len(ancestors) == depth and keyword in _FIELD_BY_KEYWORD:
+            child = data["text"] if keyword == "equation" else data
+            ancestors[-1][_FIELD_BY_KEYWORD[keyword]].append(child)
         else:
             raise ValueError(f"line {line_number}: `{keyword}` is not allowed here")
-        stack.append(data)
+        ancestors.append(data)
     return plan_from_data(root)
 
 
@@ -105,17 +105,17 @@ def _format_node(keyword: str, data: dict[str, Any], depth: int) -> list[str]:
 
 def _parse_line(line: str, line_number: int) -> tuple[str, dict[str, Any]]:
     """Splits an unindented line into its keyword and its decoded fields."""
-    keyword, _, fields = line.partition(" ")
+    keyword, _, unparsed = line.partition(" ")
     data: dict[str, Any] = {field: [] for field in _CHILD_FIELDS.get(keyword, ())}
     decoder = json.JSONDecoder()
-    while fields:
-        name, _, fields = fields.partition("=")
+    while unparsed:
+        name, _, unparsed = unparsed.partition("=")
         try:
             # Values may contain spaces, so the JSON decoder has to find their end.
-            data[name], end = decoder.raw_decode(fields)
+            data[name], end = decoder.raw_decode(unparsed)
         except json.JSONDecodeError as error:
             raise ValueError(f"line {line_number}: `{name}` has no value") from error
-        fields = fields[end:].lstrip()
+        unparsed = unparsed[end:].lstrip()
     return keyword, data
 
 
@@ -152,13 +152,15 @@ def plan_from_data(data: dict[str, Any]) -> Plan:
 def _to_data(value: Any) -> Any:
     """Recursively converts dataclasses to dicts and tuples to lists."""
     if isinstance(value, tuple):
-        return [_to_data(item) for item in value]
+        return [_to_data(child) for child in value]
     if not dataclasses.is_dataclass(value):
         return value
-    fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
+    fields = {
+        field.name: getattr(value, field.name) for field in dataclasses.fields(value)
+    }
     return {
-        name: format_term(item) if name in _TERM_FIELDS and item else _to_data(item)
-        for name, item in fields.items()
+        name: format_term(child) if name in _TERM_FIELDS and child else _to_data(child)
+        for name, child in fields.items()
     }
 
 
@@ -179,9 +181,10 @@ def _decode_field(name: str, hint: Any, value: Any) -> Any:
         return None if value is None else parse_term(name, value)
     if typing.get_origin(hint) is not tuple:
         return value
-    item_cls: Any = typing.get_args(hint)[0]
-    items = (tuple(item) if isinstance(item, list) else item for item in value)
+    child_cls: Any = typing.get_args(hint)[0]
+    children = (tuple(child) if isinstance(child, list) else child for child in value)
     # Agreements and exchanges arrive already decoded from `plan_from_data`.
     return tuple(
-        _make_node(item_cls, item) if isinstance(item, dict) else item for item in items
+        _make_node(child_cls, child) if isinstance(child, dict) else child
+        for child in children
     )

@@ -1,9 +1,9 @@
 """Checks the structural invariants of a plan, the compiler's IR.
 
-`run_passes` calls `verify` after every pass, so a compiler bug is reported at the pass
-that introduced it. User errors are rejected earlier, by `dsl.legality`.
+`run_passes` calls `verify_plan` after every pass, so a compiler bug is reported at the
+pass that introduced it. User errors are rejected earlier, by `dsl.legality`.
 
-Most invariants concern *agreements* (the synchronization settings of a mesh axis for a
+Most invariants concern *agreements* (the exchange settings of a mesh axis for a
 range of steps) and the *exchanges* that implement them within a training step.
 """
 
@@ -15,7 +15,7 @@ class PlanError(Exception):
     """A pass produced an invalid plan. This indicates a compiler bug."""
 
 
-def verify(plan: Plan, *, after: str) -> None:
+def verify_plan(plan: Plan, *, after: str) -> None:
     """Raises an error if `plan` breaks an invariant.
 
     Args:
@@ -26,39 +26,64 @@ def verify(plan: Plan, *, after: str) -> None:
         PlanError: With the first violation and a dump of the plan.
 
     Example:
-        >>> verify(Plan("tiny", steps=10, batch=8, precision="fp32"), after="begin")
+        >>> verify_plan(
+        ...     Plan("tiny", steps=10, batch=8, precision="fp32"), after="begin"
+        ... )
     """
-    problem = _find_violation(plan)
-    if problem:
-        raise PlanError(f"after {after}: {problem}\n\n{format_plan(plan)}")
+    violation = (
+        _find_mesh_violation(plan)
+        or _find_agreement_violation(plan)
+        or _find_exchange_violation(plan)
+    )
+    if violation:
+        raise PlanError(f"after {after}: {violation}\n\n{format_plan(plan)}")
 
 
-def _find_violation(plan: Plan) -> str | None:
-    """Describes the first broken invariant, or returns None if the plan is valid."""
-    axes = [axis.name for axis in plan.axes]
-    if len(set(axes)) < len(axes):
-        return f"duplicate axes in {axes}"
+def _find_mesh_violation(plan: Plan) -> str | None:
+    axis_names = [axis.name for axis in plan.axes]
+    if len(set(axis_names)) < len(axis_names):
+        return f"duplicate axes in {axis_names}"
     if plan.batch % plan.num_batch_shards:
         return f"batch size {plan.batch} is not divisible by {plan.num_batch_shards}"
+    return None
 
+
+def _find_agreement_violation(plan: Plan) -> str | None:
+    axis_names = {axis.name for axis in plan.axes}
     for axis in dict.fromkeys(agreement.axis for agreement in plan.agreements):
-        if axis not in axes:
+        if axis not in axis_names:
             return f"agreement over unknown axis {axis}"
         # The step ranges must tile the run: the first starts at 0, each later one
         # starts where its predecessor stops, and the last is open-ended.
-        agreements = [a for a in plan.agreements if a.axis == axis]
+        agreements = [
+            agreement for agreement in plan.agreements if agreement.axis == axis
+        ]
         stops = [0, *(agreement.stop for agreement in agreements)]
         starts = [*(agreement.start for agreement in agreements), None]
         if stops != starts:
             return f"agreements over {axis} are not contiguous: {starts} vs. {stops}"
+    return None
 
+
+def _find_exchange_violation(plan: Plan) -> str | None:
     if not plan.exchanges:  # The plan has none until `place_exchanges` has run.
         return None
-    covered = {(e.agreement.axis, e.agreement.start) for e in plan.exchanges}
-    if missing := [a for a in plan.agreements if (a.axis, a.start) not in covered]:
+    covered = {
+        (exchange.agreement.axis, exchange.agreement.start)
+        for exchange in plan.exchanges
+    }
+    if missing := [
+        agreement
+        for agreement in plan.agreements
+        if (agreement.axis, agreement.start) not in covered
+    ]:
         return f"no exchange implements {missing}"
+    depths = {axis.name: index for index, axis in enumerate(plan.axes)}
     # "gradients" sorts before "parameters", which is also the execution order.
-    keys = [(e.subject, -axes.index(e.agreement.axis)) for e in plan.exchanges]
+    keys = [
+        (exchange.subject, -depths[exchange.agreement.axis])
+        for exchange in plan.exchanges
+    ]
     if keys != sorted(keys):
         return "exchanges are not ordered from the innermost axis outwards"
     # Compiled collectives are matched to their exchange by name.
