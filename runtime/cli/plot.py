@@ -5,12 +5,26 @@ The curves are read from the metrics log of each run directory and drawn by
 imported when the command runs.
 """
 
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
-from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.cli import options
+from diamond.runtime.failures import SetupError
+
+
+@contextlib.contextmanager
+def require_matplotlib() -> Iterator[None]:
+    """Converts an `ImportError` in the block to a `SetupError` with install advice."""
+    try:
+        yield
+    except ImportError as error:
+        raise SetupError(
+            "plotting requires matplotlib: install it with "
+            "`pip install 'diamondc[plot]'`"
+        ) from error
 
 
 @click.command(
@@ -41,9 +55,11 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> None:
     steps, wall-clock time and bytes sent per device. Requires matplotlib:
     `pip install 'diamondc[plot]'`.
     """
-    from diamond.runtime.training.plot import plot_runs
+    from diamond.dsl.diagnostics.wording import format_count
     from diamond.runtime.training.run_directory import list_runs
 
+    with require_matplotlib():
+        from diamond.runtime.training.plot import plot_runs
     run_dirs = runs or list_runs(Path("runs"))
     plot_runs(run_dirs, to, axis)
     click.echo(f"plotted {format_count(len(run_dirs), 'run')} in {to}")

@@ -10,22 +10,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+import matplotlib as mpl
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter
+
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.progress import format_duration
 from diamond.runtime.training.metrics import is_number, read_records
 from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.status import read_run_info
-
-try:
-    import matplotlib as mpl
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-    from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter
-except ImportError as error:
-    raise SetupError(
-        "plotting requires matplotlib: install it with `pip install 'diamondc[plot]'`"
-    ) from error
 
 # A plot axis becomes logarithmic when its values differ by at least this factor.
 LOG_SCALE_RATIO = 10.0
