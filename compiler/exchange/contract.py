@@ -13,7 +13,6 @@ Some algorithms cycle through several communication patterns, such as gossip par
 The index `pattern` is a Python int, so each pattern is traced without branches.
 """
 
-import math
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
@@ -22,7 +21,7 @@ from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route, Subject, TensorSpec
-from diamond.dsl.vocabulary import scheme as families
+from diamond.dsl.vocabulary.scheme import Compression
 
 Tree = Any
 State = Any
@@ -45,27 +44,6 @@ def map_with_index(function: Callable[[int, Any], Any], leaves: Leaves) -> Leave
     return [None if x is None else function(i, x) for i, x in enumerate(leaves)]
 
 
-def skip_vectors(shape: Shape) -> str:
-    """A `skip_reason` for biases and norm scales, which are small and sensitive."""
-    return "vectors" if len(shape) < 2 else ""
-
-
-def skip_smaller_than(block: int) -> Callable[[Shape], str]:
-    """Returns a `skip_reason` for vectors and tensors with fewer than `block` values.
-
-    Example:
-        >>> [skip_smaller_than(8)(shape) for shape in [(3, 3), (2, 3), (99,)]]
-        ['', 'smaller than a block of 8', 'vectors']
-    """
-
-    def find_reason(shape: Shape) -> str:
-        if len(shape) >= 2 and math.prod(shape) < block:
-            return f"smaller than a block of {block}"
-        return skip_vectors(shape)
-
-    return find_reason
-
-
 class Codec(NamedTuple):
     """A blockwise encoding of vectors, such as int8 quantization.
 
@@ -80,7 +58,7 @@ class Codec(NamedTuple):
         is_exact: Whether the encoding is lossless.
         is_random: Whether the encoding depends on the key.
         skip_reason: Maps a tensor's shape to the reason for sending it uncompressed, or
-            to "" if it should be compressed.
+            to None if it should be compressed.
         round_trip: Optional fast path for C(v), called like `encode`. When XLA fuses
             packing with unpacking, it repacks each byte once per code.
         with_counts: Specializes the codec for zero-padded blocks, given the number of
@@ -94,7 +72,7 @@ class Codec(NamedTuple):
     feedback: bool = False
     is_exact: bool = False
     is_random: bool = False
-    skip_reason: Callable[[Shape], str] = lambda shape: ""
+    skip_reason: Callable[[Shape], str | None] = lambda shape: None
     round_trip: Callable[[jax.Array, jax.Array], jax.Array] | None = None
     with_counts: Callable[[jax.Array], "Codec"] | None = None
 
@@ -125,7 +103,7 @@ class Compressor(NamedTuple):
     equations: tuple[str, ...]
     route: Route
     reason: str
-    skip_reason: Callable[[Shape], str] = lambda shape: ""
+    skip_reason: Callable[[Shape], str | None] = lambda shape: None
     is_exact: bool = False
     cycle: tuple[int, ...] = (0,)
     fix_optimizer_state: Callable[[Tree, Tree], Tree] | None = None
@@ -302,11 +280,11 @@ class ShardingAxis(NamedTuple):
 
     Attributes:
         wire: Collectives over the axis.
-        tensors: Indices of the tensors that are sharded over the axis.
+        leaf_indices: Indices of the tensors that are sharded over the axis.
     """
 
     wire: Wire
-    tensors: tuple[int, ...]
+    leaf_indices: tuple[int, ...]
 
 
 class ExchangeContext(NamedTuple):
@@ -326,6 +304,6 @@ class ExchangeContext(NamedTuple):
     wire: Wire
     tensors: tuple[TensorSpec, ...]
     adam: AdamBetas | None = None
-    all_compressions: tuple[families.Compression, ...] = ()
+    all_compressions: tuple[Compression, ...] = ()
     sharding_axes: tuple[ShardingAxis, ...] = ()
     global_positions: Callable[[int], jax.Array] | None = None

@@ -17,15 +17,11 @@ def format_sum(*terms: tuple[float, str]) -> str:
         >>> format_sum((0.0, "u"), (1.0, "g")), format_sum((0, "u"))
         ('g', '0')
     """
-    text = ""
-    for weight, term in terms:
-        if weight == 0:
+    products = []
+    for coefficient, symbol in terms:
+        if coefficient == 0:
             continue
-        factor = f"{abs(weight):g}"
-        product = term if factor == "1" else f"{factor} {term}"
-        if not text:
-            sign = "-" if weight < 0 else ""
-        else:
-            sign = " - " if weight < 0 else " + "
-        text += sign + product
-    return text or "0"
+        sign = "-" if coefficient < 0 else ""
+        factor = f"{abs(coefficient):g}"
+        products.append(sign + symbol if factor == "1" else f"{sign}{factor} {symbol}")
+    return " + ".join(products).replace("+ -", "- ") or "0"

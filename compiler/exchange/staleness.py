@@ -13,12 +13,12 @@ outer axes, so a resumed run sees the same delays as an uninterrupted one.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import Leaves, Rule
+from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import Stream, make_key, uniform
 
@@ -37,11 +37,9 @@ class Versions(NamedTuple):
 
 def init_versions(params: Leaves, depth: int) -> Versions:
     """Returns a ring buffer whose `depth` slots all hold the current parameters."""
-
-    def repeat(leaf: jax.Array) -> jax.Array:
-        return jnp.broadcast_to(leaf, (depth, *leaf.shape))
-
-    past = jax.tree.map(repeat, params) if depth else None
+    if depth == 0:
+        return Versions(jnp.int32(0), None)
+    past = map_leaves(lambda x: jnp.broadcast_to(x, (depth, *x.shape)), params)
     return Versions(jnp.int32(0), past)
 
 
@@ -72,7 +70,7 @@ def push_version(params: Leaves, versions: Versions) -> Versions:
     if versions.past is None:
         return Versions(clock + 1, None)
 
-    def replace_oldest(leaf: jax.Array, past: jax.Array) -> Any:
+    def replace_oldest(leaf: jax.Array, past: jax.Array) -> jax.Array:
         return jax.lax.dynamic_update_index_in_dim(past, leaf, clock % len(past), 0)
 
     return Versions(clock + 1, jax.tree.map(replace_oldest, params, versions.past))
@@ -107,19 +105,19 @@ class DelayDistribution(NamedTuple):
     Attributes:
         thresholds: The CDF c_0 <= c_1 <= ..., whose length is the maximum delay.
         seed: Seed for sampling, independent of the run's seed.
-        name: Human-readable description for the plan's equations.
+        description: Human-readable summary for the plan's equations.
     """
 
     thresholds: tuple[float, ...]
     seed: int
-    name: str
+    description: str
 
     def sample(self, clock: jax.Array, wire: Wire) -> jax.Array:
         """Samples this replica's `int32[]` delay at `clock`, inside `shard_map`."""
         seed = wire.derive_seed(Stream.DELAYS, seed=self.seed)
         quantile = uniform(make_key(seed, clock, wire.rank()), 1)
-        reached = jnp.asarray(self.thresholds, jnp.float32) <= quantile
-        return reached.sum(dtype=jnp.int32)
+        is_reached = jnp.asarray(self.thresholds, jnp.float32) <= quantile
+        return is_reached.sum(dtype=jnp.int32)
 
 
 def make_delay_distribution(
@@ -148,7 +146,7 @@ def make_delay_distribution(
         ... ).thresholds
         (0.0, 0.0)
     """
-    name = f"{distribution}, mean {mean:g}, cut off at {bound}"
+    description = f"{distribution}, mean {mean:g}, cut off at {bound}"
     if distribution == "geometric":
         ratio = mean / (1 + mean)
         cdf = [1 - ratio ** (k + 1) for k in range(bound)]
@@ -158,4 +156,4 @@ def make_delay_distribution(
     else:
         cdf = [0.0] * round(mean)
     # Truncating the CDF moves the probability of all longer delays onto `bound`.
-    return DelayDistribution(tuple(cdf[:bound]), seed, name)
+    return DelayDistribution(tuple(cdf[:bound]), seed, description)

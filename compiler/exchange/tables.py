@@ -9,7 +9,7 @@ To add an algorithm, write its module and add one row here; see
 `docs/adding_an_algorithm.md`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from diamond.compiler.exchange.centralization.adasum import adasum
@@ -17,7 +17,6 @@ from diamond.compiler.exchange.centralization.allreduce import allreduce
 from diamond.compiler.exchange.centralization.gossip import gossip
 from diamond.compiler.exchange.centralization.majority import majority
 from diamond.compiler.exchange.centralization.parameter_server import (
-    group_leaves,
     parameter_server,
 )
 from diamond.compiler.exchange.compression.cast import cast
@@ -53,7 +52,6 @@ from diamond.compiler.exchange.contract import (
     Mixer,
     OuterOptimizer,
     Rule,
-    skip_vectors,
 )
 from diamond.compiler.exchange.correction.proximal import proximal
 from diamond.compiler.exchange.correction.scaffold import scaffold
@@ -62,21 +60,23 @@ from diamond.compiler.exchange.outer.bmuf import bmuf
 from diamond.compiler.exchange.outer.nesterov import nesterov
 from diamond.compiler.exchange.outer.slowmo import slowmo
 from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
+from diamond.compiler.exchange.payloads.shard_layout import group_leaves
 from diamond.compiler.exchange.payloads.uncompressed import (
     exempt_leaves,
     find_uncompressed,
+    skip_vectors,
 )
 from diamond.compiler.exchange.staleness import (
     DelayDistribution,
     make_delay_distribution,
 )
+from diamond.compiler.plan import TensorSpec
 from diamond.compiler.random_bits import Stream
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
 from diamond.dsl.vocabulary.tables import check_implementations
-from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS, VECTOR_CODECS
+from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS, VECTOR_CODECS, is_streaming
 
-T = TypeVar("T")
 Encoder = TypeVar("Encoder", Codec, Compressor)
 
 
@@ -84,17 +84,16 @@ def _make_allreduce(
     term: Any, compression: Compression, context: ExchangeContext
 ) -> Mixer:
     if term.reduce == "adasum":
+        stacked = frozenset(i for i, t in enumerate(context.tensors) if t.is_stacked)
         return adasum(
             wire=context.wire,
             sharding_axes=context.sharding_axes,
-            stacked=frozenset(i for i, t in enumerate(context.tensors) if t.is_stacked),
+            stacked_indices=stacked,
         )
     if term.reduce == "majority":
         # Voting works for any shape, so only the `exclude` patterns exempt tensors.
-        return majority(
-            wire=context.wire,
-            uncompressed=_find_exempt_leaves(compression, context, none()),
-        )
+        reasons = find_uncompressed(context.tensors, none(), _get_exclude(compression))
+        return majority(wire=context.wire, uncompressed=frozenset(reasons))
     return allreduce(
         wire=context.wire,
         compressor=make_compressor(compression, context),
@@ -108,37 +107,40 @@ def _make_server(
     # The shard layout is fixed for the run, so it must suit every scheduled codec.
     schedule = context.all_compressions or (compression,)
     blocks = [make_codec(phase).block for phase in schedule]
-    uncompressed = [_find_exempt_leaves(phase, context) for phase in schedule]
+    uncompressed = [find_exempt_leaves(phase, context.tensors) for phase in schedule]
     return parameter_server(
         wire=context.wire,
         codec=make_codec(compression),
         groups=group_leaves(blocks, uncompressed, len(context.tensors)),
-        uncompressed=_find_exempt_leaves(compression, context),
-        shards=term.shards,
-        backup=term.backup,
+        uncompressed=find_exempt_leaves(compression, context.tensors),
+        num_owners=term.shards or context.wire.size,
+        num_late=term.backup,
     )
 
 
-def _make_local(term: Any, context: ExchangeContext, **options: Any) -> Rule:
+def _make_local(
+    term: Any, context: ExchangeContext, is_exact: bool, has_anchor: bool
+) -> Rule:
     """Builds plain local SGD, or Streaming DiLoCo if any streaming option is set."""
-    outer = _look_up(OUTERS, term.outer)(term.outer, context)
-    if term.fragments == 1 and term.delay == 0 and term.merge == 0:
-        correction = NO_CORRECTION
-        if term.correction is not None:
-            correction = _look_up(CORRECTIONS, term.correction)(term.correction, term)
-        return local(
+    outer = OUTERS[type(term.outer)](term.outer, context)
+    if is_streaming(term):
+        return streaming(
             every=term.every,
             outer=outer,
-            optimizer_state=term.state,
-            correction=correction,
-            **options,
+            delay=term.delay,
+            merge=term.merge,
+            progress=term.progress,
         )
-    return streaming(
+    correction = NO_CORRECTION
+    if term.correction is not None:
+        correction = CORRECTIONS[type(term.correction)](term.correction, term)
+    return local(
         every=term.every,
         outer=outer,
-        delay=term.delay,
-        merge=term.merge,
-        progress=term.progress,
+        is_exact=is_exact,
+        has_anchor=has_anchor,
+        optimizer_state=term.state,
+        correction=correction,
     )
 
 
@@ -188,7 +190,7 @@ MIXERS: dict[type, Callable[[Any, Any, ExchangeContext], Mixer]] = {
     vocabulary.Gossip: lambda term, compression, context: gossip(
         wire=context.wire,
         codec=make_codec(compression),
-        uncompressed=_find_exempt_leaves(compression, context),
+        uncompressed=find_exempt_leaves(compression, context.tensors),
         topology=term.topology,
         push_sum=term.push_sum,
     ),
@@ -210,38 +212,39 @@ CORRECTIONS: dict[type, Callable[[Any, vocabulary.Local], DriftCorrection]] = {
     vocabulary.Scaffold: lambda term, rule: scaffold(every=rule.every),
     vocabulary.Proximal: lambda term, rule: proximal(mu=term.mu),
 }
-# `options` holds the keyword arguments of `make_rule`, which only `local` uses.
-RULES: dict[type, Callable[..., Rule]] = {
-    vocabulary.Synchronous: lambda term, context, **options: synchronous(),
-    vocabulary.Pipelined: lambda term, context, **options: pipelined(delay=term.delay),
-    vocabulary.StaleSynchronous: lambda term, context, **options: stale_synchronous(
+# `local` also depends on the compression, so `make_rule` builds it separately.
+RULES: dict[type, Callable[[Any, ExchangeContext], Rule]] = {
+    vocabulary.Synchronous: lambda term, context: synchronous(),
+    vocabulary.Pipelined: lambda term, context: pipelined(delay=term.delay),
+    vocabulary.StaleSynchronous: lambda term, context: stale_synchronous(
         distribution=_make_delays(term.delays, term.bound), wire=context.wire
     ),
-    vocabulary.Asynchronous: lambda term, context, **options: asynchronous(
+    vocabulary.Asynchronous: lambda term, context: asynchronous(
         max_staleness=term.max_staleness,
         compensation=term.compensation,
         strength=term.strength,
         distribution=_make_delays(term.delays, term.max_staleness),
         wire=context.wire,
     ),
-    vocabulary.Hogwild: lambda term, context, **options: hogwild(
+    vocabulary.Hogwild: lambda term, context: hogwild(
         max_staleness=term.max_staleness,
         wire=context.wire,
         global_positions=context.global_positions,
     ),
-    vocabulary.Local: _make_local,
-    vocabulary.Elastic: lambda term, context, **options: elastic(
+    vocabulary.Elastic: lambda term, context: elastic(
         every=term.every, rho=term.rho, wire=context.wire
     ),
 }
 
 # A missing implementation fails at import, not in the middle of a run.
 _LOCATION = "of compiler/exchange/tables.py"
-check_implementations("compression", (*CODECS, *COMPRESSORS), f"CODECS {_LOCATION}")
+check_implementations(
+    "compression", (*CODECS, *COMPRESSORS), f"CODECS or COMPRESSORS {_LOCATION}"
+)
 check_implementations("centralization", MIXERS, f"MIXERS {_LOCATION}")
 check_implementations("outer", OUTERS, f"OUTERS {_LOCATION}")
 check_implementations("correction", CORRECTIONS, f"CORRECTIONS {_LOCATION}")
-check_implementations("consistency", RULES, f"RULES {_LOCATION}")
+check_implementations("consistency", (*RULES, vocabulary.Local), f"RULES {_LOCATION}")
 assert set(BLOCKWISE_CODECS) <= set(CODECS), (
     "a codec declared `is_blockwise` needs a row in CODECS"
 )
@@ -250,14 +253,11 @@ assert set(BLOCKWISE_CODECS) <= set(CODECS), (
 def make_codec(term: object) -> Codec:
     """Builds the codec for a blockwise compression term.
 
-    Raises:
-        ValueError: If the term has no row in `CODECS`.
-
     Example:
         >>> make_codec(vocabulary.Int8(block=64)).block
         64
     """
-    return _exempt_vectors(_look_up(CODECS, term)(term), term)
+    return _exempt_vectors(CODECS[type(term)](term), term)
 
 
 def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
@@ -269,10 +269,8 @@ def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
     if type(term) in CODECS:
         compressor = compressed_mean(make_codec(term), context.wire.size)
     else:
-        compressor = _exempt_vectors(_look_up(COMPRESSORS, term)(term, context), term)
-    reasons = find_uncompressed(
-        context.tensors, compressor, getattr(term, "exclude", ())
-    )
+        compressor = _exempt_vectors(COMPRESSORS[type(term)](term, context), term)
+    reasons = find_uncompressed(context.tensors, compressor, _get_exclude(term))
     return exempt_leaves(compressor, reasons, len(context.tensors))
 
 
@@ -289,7 +287,7 @@ def make_mixer(
     centralization: Centralization, compression: Compression, context: ExchangeContext
 ) -> Mixer:
     """Builds the communication of an exchange: all-reduce, server or gossip."""
-    return _look_up(MIXERS, centralization)(centralization, compression, context)
+    return MIXERS[type(centralization)](centralization, compression, context)
 
 
 def make_rule(
@@ -313,10 +311,11 @@ def make_rule(
             if it averages directly, because another phase of the run needs them.
     """
     if isinstance(centralization, vocabulary.Gossip):
-        return average_parameters(every=getattr(consistency, "every", 1))
-    return _look_up(RULES, consistency)(
-        consistency, context, is_exact=is_exact, has_anchor=has_anchor
-    )
+        every = consistency.every if isinstance(consistency, vocabulary.Local) else 1
+        return average_parameters(every=every)
+    if isinstance(consistency, vocabulary.Local):
+        return _make_local(consistency, context, is_exact, has_anchor)
+    return RULES[type(consistency)](consistency, context)
 
 
 def can_average_directly(
@@ -328,36 +327,26 @@ def can_average_directly(
     are applied to the displacement since the last exchange, which is smaller than the
     parameters and so incurs a smaller error.
     """
-    if isinstance(centralization, vocabulary.Gossip):
-        return True
-    if getattr(centralization, "reduce", "mean") != "mean":
-        return False
+    match centralization:
+        case vocabulary.Gossip():
+            return True
+        case vocabulary.AllReduce(reduce=reduce) if reduce != "mean":
+            return False
     return type(compression) in CODECS and make_codec(compression).is_exact
 
 
-def _find_exempt_leaves(
-    compression: Compression, context: ExchangeContext, codec: Codec | None = None
+def find_exempt_leaves(
+    term: Compression, tensors: Sequence[TensorSpec]
 ) -> frozenset[int]:
-    """Returns the indices of the leaves that the term excludes or the codec skips."""
-    if codec is None:
-        codec = make_codec(compression)
-    exclude = getattr(compression, "exclude", ())
-    return frozenset(find_uncompressed(context.tensors, codec, exclude))
+    """Returns the indices of the leaves that the term excludes or its codec skips."""
+    return frozenset(find_uncompressed(tensors, make_codec(term), _get_exclude(term)))
+
+
+def _get_exclude(term: Compression) -> tuple[str, ...]:
+    return getattr(term, "exclude", ())
 
 
 def _make_delays(term: vocabulary.Delays, bound: int) -> DelayDistribution:
     return make_delay_distribution(
         distribution=term.distribution, mean=term.mean, seed=term.seed, bound=bound
     )
-
-
-def _look_up(table: dict[type, T], term: object) -> T:
-    """Returns a table's entry for a term's type.
-
-    Raises:
-        ValueError: If there is none, for example if a string or a class was given.
-    """
-    if type(term) in table:
-        return table[type(term)]
-    supported = ", ".join(cls.__name__ for cls in table)
-    raise ValueError(f"expected an instance of {supported}, not {term!r}")

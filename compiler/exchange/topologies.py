@@ -20,18 +20,14 @@ Gradient Push, arXiv 1811.10792, 2019 (exponential).
 """
 
 import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.exchange.contract import Codec
-from diamond.compiler.exchange.payloads.compressed_mean import average_payloads
-from diamond.compiler.exchange.payloads.uncompressed import average_uncompressed
-from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Pairs
+from diamond.dsl.vocabulary.traits import is_power_of_two
 
 # Smaller eigenvalues are treated as rounding noise.
 _EIGENVALUE_TOLERANCE = 1e-9
@@ -74,7 +70,7 @@ def make_mixings(topology: str, num_members: int) -> tuple[Mixing, ...]:
     Example:
         >>> make_mixings("hypercube", 2)[0].self_weights
         (0.5, 0.5)
-        >>> [round.hops[0].pairs[0] for round in make_mixings("exponential", 4)]
+        >>> [mixing.hops[0].pairs[0] for mixing in make_mixings("exponential", 4)]
         [(3, 0), (2, 0)]
     """
     if num_members == 1:
@@ -111,16 +107,15 @@ def compute_spectral_gap(topology: str, num_members: int) -> float:
         ... )
         (1.0, 0.667)
     """
-    rounds = make_mixings(topology, num_members)
+    mixings = make_mixings(topology, num_members)
     product = np.eye(num_members)
-    for mixing in rounds:
+    for mixing in mixings:
         product = build_mixing_matrix(mixing) @ product
     moduli = np.sort(np.abs(np.linalg.eigvals(product)))
-    second = float(moduli[-2]) if num_members > 1 else 0.0
-    if second <= _EIGENVALUE_TOLERANCE:
+    second_modulus = float(moduli[-2]) if num_members > 1 else 0.0
+    if second_modulus <= _EIGENVALUE_TOLERANCE:
         return 1.0
-    per_round: float = second ** (1 / len(rounds))
-    return 1.0 - per_round
+    return 1.0 - math.pow(second_modulus, 1 / len(mixings))
 
 
 def _make_mixing(*senders: Sequence[int]) -> Mixing:
@@ -136,20 +131,20 @@ def _shift_ranks(distance: int, num_members: int) -> list[int]:
     return [(i - distance) % num_members for i in range(num_members)]
 
 
-def _complete(num_members: int) -> tuple[Mixing, ...]:
+def _make_complete(num_members: int) -> tuple[Mixing, ...]:
     senders = [_shift_ranks(d, num_members) for d in range(1, num_members)]
     return (_make_mixing(*senders)._replace(is_mean=True),)
 
 
-def _ring(num_members: int) -> tuple[Mixing, ...]:
+def _make_ring(num_members: int) -> tuple[Mixing, ...]:
     if num_members == 2:  # The two neighbours coincide.
-        return _hypercube(2)
+        return _make_hypercube(2)
     return (_make_mixing(_shift_ranks(1, num_members), _shift_ranks(-1, num_members)),)
 
 
-def _chain(num_members: int) -> tuple[Mixing, ...]:
+def _make_chain(num_members: int) -> tuple[Mixing, ...]:
     if num_members == 2:
-        return _hypercube(2)
+        return _make_hypercube(2)
     # Sender j uses the weight 1 / (1 + degree), so each column of W sums to 1.
     degrees = [1] + [2] * (num_members - 2) + [1]
     weights = [1 / (1 + degree) for degree in degrees]
@@ -162,18 +157,20 @@ def _chain(num_members: int) -> tuple[Mixing, ...]:
     return (Mixing(tuple(weights), hops),)
 
 
-def _exponential(num_members: int) -> tuple[Mixing, ...]:
-    distances = [2**r for r in range((num_members - 1).bit_length())]
+def _make_exponential(num_members: int) -> tuple[Mixing, ...]:
+    distances = list_doubling_distances(num_members)
     return tuple(_make_mixing(_shift_ranks(d, num_members)) for d in distances)
 
 
-def _hypercube(num_members: int) -> tuple[Mixing, ...]:
-    levels = doubling_pairs(num_members, "topology = hypercube")
-    partners = [[i ^ bit for i in range(num_members)] for bit, _ in levels]
-    return tuple(map(_make_mixing, partners))
+def _make_hypercube(num_members: int) -> tuple[Mixing, ...]:
+    check_power_of_two(num_members, "topology = hypercube")
+    return tuple(
+        _make_mixing([rank ^ distance for rank in range(num_members)])
+        for distance in list_doubling_distances(num_members)
+    )
 
 
-def _pairs(num_members: int) -> tuple[Mixing, ...]:
+def _make_pairs(num_members: int) -> tuple[Mixing, ...]:
     if num_members % 2:
         raise ValueError(
             f"`topology = pairs` requires an even axis size, got {num_members}"
@@ -181,106 +178,36 @@ def _pairs(num_members: int) -> tuple[Mixing, ...]:
     # Circle method: in round r, i and j are paired if i + j = 2r modulo N - 1. That
     # would pair member r with itself, so it takes the last member instead.
     last = num_members - 1
-    rounds = []
+    mixings = []
     for r in range(last):
         partners = [last if i == r else (2 * r - i) % last for i in range(last)]
-        rounds.append(_make_mixing([*partners, r]))
-    return tuple(rounds)
+        mixings.append(_make_mixing([*partners, r]))
+    return tuple(mixings)
 
 
 _TOPOLOGIES: dict[str, Callable[[int], tuple[Mixing, ...]]] = {
-    "complete": _complete,
-    "ring": _ring,
-    "chain": _chain,
-    "exponential": _exponential,
-    "hypercube": _hypercube,
-    "pairs": _pairs,
+    "complete": _make_complete,
+    "ring": _make_ring,
+    "chain": _make_chain,
+    "exponential": _make_exponential,
+    "hypercube": _make_hypercube,
+    "pairs": _make_pairs,
 }
-
-
-def apply_mixing(value: jax.Array, mixing: Mixing, wire: Wire) -> jax.Array:
-    """Runs one gossip round on an array of any shape, inside `shard_map`.
-
-    Example:
-        >>> from diamond.compiler.exchange.wire import MessageRecorder
-        >>> recorder = MessageRecorder()
-        >>> [ring] = make_mixings("ring", 4)
-        >>> _ = apply_mixing(jnp.ones(3), ring, recorder.wire("host", 4))
-        >>> [message.elements for message in recorder.messages]
-        [3, 3]
-    """
-    if mixing.is_mean:
-        mean: jax.Array = average_uncompressed([value], wire)[0]
-        return mean
-    total = value * _get_local_weight(mixing.self_weights, value.dtype, wire)
-    for hop in mixing.hops:
-        received = wire.permute(value, hop.pairs)
-        total = total + received * _get_local_weight(hop.weights, value.dtype, wire)
-    return total
-
-
-def mix_compressed(
-    vector: jax.Array, codec: Codec, key: jax.Array, mixing: Mixing, wire: Wire
-) -> jax.Array:
-    """Runs one gossip round with encoded messages, inside `shard_map`.
-
-    Args:
-        vector: This member's values x_i, `[n]`.
-        codec: Encoding C, whose block size divides n.
-        key: Key for stochastic rounding.
-        mixing: Weights and hops of the round.
-        wire: Collectives over the mesh axis.
-
-    Returns:
-        x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i).
-    """
-    payload = codec.encode(vector, key)
-    decoded = codec.decode(payload, vector.dtype)
-    if mixing.is_mean:
-        payloads = jax.tree.map(wire.all_gather, payload)
-        mean = average_payloads(payloads, wire.size, codec, vector.dtype)
-        return vector + mean - decoded
-    total = vector
-    for hop in mixing.hops:
-        received = jax.tree.map(lambda x, hop=hop: wire.permute(x, hop.pairs), payload)
-        weight = _get_local_weight(hop.weights, vector.dtype, wire)
-        total = total + codec.decode(received, vector.dtype) * weight
-    # Subtract exactly what the neighbours added, which preserves the global mean.
-    outgoing_weights = tuple(1 - weight for weight in mixing.self_weights)
-    return total - decoded * _get_local_weight(outgoing_weights, vector.dtype, wire)
-
-
-def _get_local_weight(
-    weights: tuple[float, ...], dtype: jnp.dtype, wire: Wire
-) -> jax.Array | float:
-    """Returns this member's weight, as a constant if all members have the same one."""
-    if len(set(weights)) == 1:
-        return weights[0]
-    return jnp.asarray(weights, dtype)[wire.rank()]
 
 
 def check_power_of_two(num_members: int, setting: str) -> None:
     """Raises a ValueError naming `setting` unless `num_members` is a power of two."""
-    if num_members & (num_members - 1):
+    if not is_power_of_two(num_members):
         raise ValueError(
             f"`{setting}` requires a power-of-two axis size, got {num_members}"
         )
 
 
-def doubling_pairs(num_members: int, setting: str) -> list[tuple[int, Pairs]]:
-    """Returns `(distance, ppermute pairs)` for each level of recursive doubling.
-
-    Args:
-        num_members: Number of members along the axis.
-        setting: The user's option that requires doubling, for the error message.
-
-    Raises:
-        ValueError: If `num_members` is not a power of two.
+def list_doubling_distances(num_members: int) -> list[int]:
+    """Returns the distance between partners at each level of recursive doubling.
 
     Example:
-        >>> [distance for distance, _ in doubling_pairs(8, "tree")]
+        >>> list_doubling_distances(8)
         [1, 2, 4]
     """
-    check_power_of_two(num_members, setting)
-    distances = [2**level for level in range(num_members.bit_length() - 1)]
-    return [(d, tuple((i, i ^ d) for i in range(num_members))) for d in distances]
+    return [2**level for level in range((num_members - 1).bit_length())]

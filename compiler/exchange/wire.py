@@ -10,7 +10,7 @@ later compiled.
 import zlib
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -22,6 +22,7 @@ from diamond.compiler.random_bits import Stream, fold_in, make_seed
 
 # (name, size) of each mesh axis that encloses a given axis, outermost first.
 OuterAxes = tuple[tuple[str, int], ...]
+ArrayT = TypeVar("ArrayT", jax.Array, jax.ShapeDtypeStruct)
 
 _HLO_DTYPES = {
     "float64": "f64",
@@ -124,21 +125,23 @@ class Wire(NamedTuple):
 WireFactory = Callable[[str, int, OuterAxes], Wire]
 
 
-def mesh_wire(axis: str, size: int, outer: OuterAxes = (), *, seed: int = 0) -> Wire:
+def mesh_wire(
+    axis: str, size: int, outer_axes: OuterAxes = (), *, seed: int = 0
+) -> Wire:
     """Returns a wire backed by `jax.lax` collectives.
 
-    The wire must be used in a `shard_map` that is manual over `axis` and `outer`.
+    Use the wire in a `shard_map` that is manual over `axis` and `outer_axes`.
 
     Args:
         axis: Name of the mesh axis.
         size: Number of members along the axis.
-        outer: Names and sizes of the enclosing axes, outermost first.
+        outer_axes: Names and sizes of the enclosing axes, outermost first.
         seed: Random seed of the training run.
     """
 
     def find_outer_rank() -> jax.Array:
         rank = jnp.int32(0)
-        for name, outer_size in outer:
+        for name, outer_size in outer_axes:
             rank = rank * outer_size + jax.lax.axis_index(name)
         return jnp.asarray(rank)
 
@@ -151,7 +154,7 @@ def mesh_wire(axis: str, size: int, outer: OuterAxes = (), *, seed: int = 0) -> 
         all_gather=lambda array: jax.lax.all_gather(array, axis),
         all_to_all=lambda array: jax.lax.all_to_all(array, axis, 0, 0),
         permute=lambda array, pairs: jax.lax.ppermute(array, axis, pairs),
-        outer_rank=find_outer_rank if outer else None,
+        outer_rank=find_outer_rank if outer_axes else None,
         seed=seed,
     )
 
@@ -175,12 +178,10 @@ class MessageRecorder:
     def __init__(self) -> None:
         self.messages: list[Message] = []
 
-    def wire(self, axis: str, size: int, outer: OuterAxes = ()) -> Wire:
+    def wire(self, axis: str, size: int, outer_axes: OuterAxes = ()) -> Wire:
         """Returns a recording wire. An axis of size 1 produces no messages."""
 
-        def record(
-            kind: CollectiveKind, array: jax.Array, pairs: Pairs = ()
-        ) -> jax.Array:
+        def record(kind: CollectiveKind, array: ArrayT, pairs: Pairs = ()) -> ArrayT:
             if size > 1:
                 dtype = to_hlo_dtype(array.dtype)
                 message = Message(kind, dtype, int(array.size), pairs=pairs, axis=axis)
@@ -189,14 +190,11 @@ class MessageRecorder:
 
         def record_sum(tree: Any) -> Any:
             """Records one message per dtype, because XLA fuses such all-reduces."""
-            elements_by_dtype: Counter[str] = Counter()
+            sizes_by_dtype: Counter[np.dtype[Any]] = Counter()
             for leaf in jax.tree.leaves(tree):
-                elements_by_dtype[to_hlo_dtype(leaf.dtype)] += int(leaf.size)
-            if size > 1:
-                self.messages += [
-                    Message("all-reduce", dtype, elements, axis=axis)
-                    for dtype, elements in elements_by_dtype.items()
-                ]
+                sizes_by_dtype[leaf.dtype] += leaf.size
+            for dtype, num_elements in sizes_by_dtype.items():
+                record("all-reduce", jax.ShapeDtypeStruct((num_elements,), dtype))
             return tree
 
         def record_gather(array: jax.Array) -> jax.Array:
@@ -214,5 +212,5 @@ class MessageRecorder:
             permute=lambda array, pairs: record(
                 "collective-permute", array, tuple(sorted(pairs))
             ),
-            outer_rank=(lambda: jnp.int32(0)) if outer else None,
+            outer_rank=(lambda: jnp.int32(0)) if outer_axes else None,
         )

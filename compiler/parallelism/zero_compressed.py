@@ -215,8 +215,8 @@ def make_compressed_reduce_scatter(
     axis_sizes = {a.name: a.size for a in axes}
     shards = [to_local_tensor(tensor, axis_sizes) for tensor in tensors]
 
-    def skip_reason(shape: tuple[int, ...]) -> str:
-        """Returns the reason not to compress a shard, or "" to compress it."""
+    def skip_reason(shape: tuple[int, ...]) -> str | None:
+        """Returns the reason not to compress a shard, or None to compress it."""
         reason = codec.skip_reason(shape)
         # Shards are padded to full blocks, which would inflate a small shard.
         if not reason and math.prod(shape) < codec.block:

@@ -28,11 +28,16 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
-from diamond.compiler.exchange.contract import Leaves, Mixer, ShardingAxis
+from diamond.compiler.exchange.centralization.tree import swap_with_partner
+from diamond.compiler.exchange.contract import Leaves, Mixer, ShardingAxis, map_leaves
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.sharded_sums import sum_over_shards
-from diamond.compiler.exchange.topologies import doubling_pairs
+from diamond.compiler.exchange.topologies import (
+    check_power_of_two,
+    list_doubling_distances,
+)
 from diamond.compiler.exchange.wire import Wire
 
 
@@ -48,14 +53,14 @@ def adasum(
     *,
     wire: Wire,
     sharding_axes: Sequence[ShardingAxis] = (),
-    stacked: frozenset[int] = frozenset(),
+    stacked_indices: frozenset[int] = frozenset(),
 ) -> Mixer:
     """Returns a mixer whose `mean` computes the adaptive sum over a mesh axis.
 
     Args:
         wire: Collectives over the mesh axis.
         sharding_axes: Other mesh axes over which the tensors are sharded.
-        stacked: Indices of the tensors whose leading dim stacks several layers.
+        stacked_indices: Indices of the tensors whose leading dim stacks several layers.
 
     Raises:
         ValueError: If the number of members is not a power of two.
@@ -65,32 +70,30 @@ def adasum(
         >>> adasum(wire=mesh_wire("host", 4)).route
         'tree'
     """
-    levels = doubling_pairs(wire.size, "reduce = adasum")
+    check_power_of_two(wire.size, "reduce = adasum")
+
+    def combine_with_partner(values: Leaves, distance: int) -> Leaves:
+        """Runs one level of the tree."""
+        vector, unravel = ravel(values)
+        received = unravel(swap_with_partner(vector, distance, wire))
+        # Both partners order the operands alike, so their results are bitwise equal.
+        is_first = (wire.rank() & distance) == 0
+        a_leaves = optax.tree.where(is_first, values, received)
+        b_leaves = optax.tree.where(is_first, received, values)
+        shard_products = [
+            compute_inner_products(a, b, is_stacked=index in stacked_indices)
+            for index, (a, b) in enumerate(zip(a_leaves, b_leaves, strict=True))
+        ]
+        products = sum_over_shards(shard_products, sharding_axes)
+        return map_leaves(adaptive_sum, a_leaves, b_leaves, products)
 
     def mean(
         values: Leaves, state: tuple[()], pattern: int
     ) -> tuple[Leaves, tuple[()]]:
         """Combines the values with one partner per level of the tree."""
         del pattern
-        for distance, partners in levels:
-            vector, unravel = ravel(values)
-            received = unravel(wire.permute(vector, partners))
-            # Both partners order the operands alike, so their results are bitwise
-            # equal.
-            is_first = (wire.rank() & distance) == 0
-            pairs = [
-                (jnp.where(is_first, local, remote), jnp.where(is_first, remote, local))
-                for local, remote in zip(values, received, strict=True)
-            ]
-            products = [
-                compute_inner_products(a, b, is_stacked=index in stacked)
-                for index, (a, b) in enumerate(pairs)
-            ]
-            totals = sum_over_shards(products, sharding_axes)
-            values = [
-                adaptive_sum(a, b, total)
-                for (a, b), total in zip(pairs, totals, strict=True)
-            ]
+        for distance in list_doubling_distances(wire.size):
+            values = combine_with_partner(values, distance)
         return values, state
 
     axes = " and ".join(sharding.wire.axis for sharding in sharding_axes)
@@ -127,10 +130,10 @@ def adaptive_sum(a: jax.Array, b: jax.Array, products: InnerProducts) -> jax.Arr
         Array([1., 2.], dtype=float32)
     """
 
-    def coefficient(square: jax.Array) -> jax.Array:
+    def coefficient(squared_norm: jax.Array) -> jax.Array:
         # The reciprocal of a zero or subnormal squared norm may overflow.
-        is_safe = square >= jnp.finfo(a.dtype).tiny
-        inverse = 1 / (2 * jnp.where(is_safe, square, 1))
+        is_safe = squared_norm >= jnp.finfo(a.dtype).tiny
+        inverse = 1 / (2 * jnp.where(is_safe, squared_norm, 1))
         factors = jnp.where(is_safe, 1 - products.a_dot_b * inverse, 1)
         # Broadcast per-layer factors over the remaining dims.
         return factors.reshape(factors.shape + (1,) * (a.ndim - factors.ndim))

@@ -24,6 +24,7 @@ McMahan et al., Communication-Efficient Learning of Deep Networks from Decentral
 Data, arXiv 1602.05629, 2017 (weights).
 """
 
+from functools import partial
 from typing import Literal
 
 import jax
@@ -63,17 +64,16 @@ def allreduce(
         'ring'
     """
     route, reason = compressor.route, compressor.reason
-    sum_wire = wire
+    if algorithm == "tree":
+        check_power_of_two(wire.size, "algorithm = tree")
     if algorithm != "auto" and wire.size > 1:
-        if algorithm == "tree":
-            check_power_of_two(wire.size, "algorithm = tree")
         # Compressors add with `wire.sum`, so replacing that function is enough.
-        sum_wire = wire._replace(sum=lambda tree: _sum_pytree(tree, algorithm, wire))
+        wire = wire._replace(sum=partial(_sum_pytree, algorithm=algorithm, wire=wire))
         if route == "sum":
             route, reason = algorithm, "chosen by the scheme"
 
     def mean(values: Leaves, state: State, pattern: int) -> tuple[Leaves, State]:
-        return compressor.mean(wire.weigh(values), state, sum_wire, pattern)
+        return compressor.mean(wire.weigh(values), state, wire, pattern)
 
     weighted = ", weighted by examples," if wire.weights else ""
     mean_over = f"mean over {wire.axis}{weighted} of"
@@ -99,8 +99,8 @@ def _sum_pytree(tree: Tree, algorithm: Algorithm, wire: Wire) -> Tree:
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
         group = {i: leaf for i, leaf in enumerate(leaves) if leaf.dtype == dtype}
         vector, unravel = ravel(group, num_chunks=num_chunks)
-        if vector.size:
-            totals = unravel(_VECTOR_SUMS[algorithm](vector, wire))
-            for i, total in totals.items():
-                leaves[i] = total
+        if vector.size == 0:
+            continue
+        for i, total in unravel(_VECTOR_SUMS[algorithm](vector, wire)).items():
+            leaves[i] = total
     return jax.tree.unflatten(treedef, leaves)

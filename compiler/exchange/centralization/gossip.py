@@ -1,13 +1,14 @@
 """Gossip: each member averages its parameters with its neighbours only.
 
 Each of the N members of a mesh axis holds its own parameters x_i. Instead of joining a
-global all-reduce, it takes a weighted average over a few peers in each round:
+global all-reduce, it takes a weighted average over a few neighbours in each round:
 
     x_i <- sum_j w_ij x_j
 
-The `topology` determines the mixing matrix W of these weights. Peers are fixed in a
-`ring`, a `chain` and a `complete` graph. They change with the round r for `exponential`
-(member i - 2^r), `hypercube` (member i XOR 2^r) and `pairs` (a round-robin tournament).
+The `topology` determines the mixing matrix W of these weights. Neighbours are fixed in
+a `ring`, a `chain` and a `complete` graph. They change with the round r for
+`exponential` (member i - 2^r), `hypercube` (member i XOR 2^r) and `pairs` (a
+round-robin tournament).
 
 If messages pass through a lossy codec C, a member subtracts exactly what its neighbours
 receive, so rounding never changes the mean:
@@ -39,8 +40,6 @@ Compressed Communication, arXiv 1902.00340, 2019 (compression that conserves the
 here without estimates of the neighbours).
 """
 
-from collections.abc import Callable
-from functools import partial
 from typing import Literal, NamedTuple
 
 import jax
@@ -55,20 +54,20 @@ from diamond.compiler.exchange.contract import (
 )
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.compressed_mean import (
+    average_payloads,
     increment_count,
     make_rounding_key,
 )
 from diamond.compiler.exchange.payloads.uncompressed import (
+    average_uncompressed,
     merge_leaves,
     omit_leaves,
     select_leaves,
 )
 from diamond.compiler.exchange.topologies import (
     Mixing,
-    apply_mixing,
     compute_spectral_gap,
     make_mixings,
-    mix_compressed,
 )
 from diamond.compiler.exchange.wire import Wire
 from diamond.dsl.diagnostics.wording import format_count
@@ -152,16 +151,12 @@ def gossip(
 
     def mix(values: Leaves, mixing: Mixing, num_rounds: jax.Array | None) -> Leaves:
         """Applies one mixing matrix, encoding all leaves except `uncompressed`."""
-        mix_exact = partial(apply_mixing, mixing=mixing, wire=wire)
         if codec.is_exact:
-            return _map_as_vector(mix_exact, values)
+            return _mix_uncompressed(values, mixing, wire)
         key = make_rounding_key(num_rounds, wire)
-        mix_lossy = partial(
-            mix_compressed, codec=codec, key=key, mixing=mixing, wire=wire
-        )
         return merge_leaves(
-            _map_as_vector(mix_lossy, omit_leaves(values, uncompressed), codec.block),
-            _map_as_vector(mix_exact, select_leaves(values, uncompressed)),
+            _mix_encoded(omit_leaves(values, uncompressed), codec, key, mixing, wire),
+            _mix_uncompressed(select_leaves(values, uncompressed), mixing, wire),
         )
 
     def mean(
@@ -181,7 +176,7 @@ def gossip(
         )
         numerators = mix(numerators, mixing, state.num_rounds)
         # The weight is a single scalar and is never compressed.
-        weight = apply_mixing(state.push_sum.weight, mixing, wire)
+        weight = _mix_array(state.push_sum.weight, mixing, wire)
         params = map_leaves(lambda y: y * (1 / weight), numerators)
         return params, next_state._replace(push_sum=PushSum(numerators, weight))
 
@@ -191,21 +186,63 @@ def gossip(
         equations=_format_equations(wire.axis, codec, topology, push_sum),
         route="neighbours",
         reason=_describe_convergence(topology, wire.size),
-        # Each round has different partners and is compiled as a separate pattern.
+        # Each round has different neighbours and is compiled as a separate pattern.
         cycle=tuple(range(len(mixings))),
         begin=restart_push_sum,
         on_outer_move=reset_numerators,
     )
 
 
-def _map_as_vector(
-    function: Callable[[jax.Array], jax.Array], values: Leaves, block: int = 1
-) -> Leaves:
-    """Applies a function to all leaves as one vector, so that a hop is one message."""
+def _mix_array(array: jax.Array, mixing: Mixing, wire: Wire) -> jax.Array:
+    """Returns sum_j w_ij x_j for an array x of any shape."""
+    if mixing.is_mean:
+        mean: jax.Array = average_uncompressed([array], wire)[0]
+        return mean
+    total = array * _get_local_weight(mixing.self_weights, array.dtype, wire)
+    for hop in mixing.hops:
+        received = wire.permute(array, hop.pairs)
+        total = total + received * _get_local_weight(hop.weights, array.dtype, wire)
+    return total
+
+
+def _mix_uncompressed(values: Leaves, mixing: Mixing, wire: Wire) -> Leaves:
+    """Mixes all leaves as one vector, so that a hop is one message."""
     if not jax.tree.leaves(values):
         return values
-    vector, unravel = ravel(values, block=block)
-    return unravel(function(vector))
+    vector, unravel = ravel(values)
+    return unravel(_mix_array(vector, mixing, wire))
+
+
+def _mix_encoded(
+    values: Leaves, codec: Codec, key: jax.Array, mixing: Mixing, wire: Wire
+) -> Leaves:
+    """Returns x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i) for the leaves x."""
+    if not jax.tree.leaves(values):
+        return values
+    vector, unravel = ravel(values, block=codec.block)
+    dtype = vector.dtype
+    payload = codec.encode(vector, key)
+    decoded = codec.decode(payload, dtype)
+    if mixing.is_mean:
+        payloads = jax.tree.map(wire.all_gather, payload)
+        mean = average_payloads(payloads, wire.size, codec, dtype)
+        return unravel(vector + mean - decoded)
+    for hop in mixing.hops:
+        received = jax.tree.map(lambda x, hop=hop: wire.permute(x, hop.pairs), payload)
+        weight = _get_local_weight(hop.weights, dtype, wire)
+        vector = vector + codec.decode(received, dtype) * weight
+    # Subtract exactly what the neighbours added, which preserves the global mean.
+    outgoing_weights = tuple(1 - weight for weight in mixing.self_weights)
+    return unravel(vector - decoded * _get_local_weight(outgoing_weights, dtype, wire))
+
+
+def _get_local_weight(
+    weights: tuple[float, ...], dtype: jnp.dtype, wire: Wire
+) -> jax.Array | float:
+    """Returns this member's weight, as a constant if all members have the same one."""
+    if len(set(weights)) == 1:
+        return weights[0]
+    return jnp.asarray(weights, dtype)[wire.rank()]
 
 
 def _describe_convergence(topology: str, num_members: int) -> str:

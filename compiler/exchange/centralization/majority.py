@@ -25,8 +25,8 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, Mixer
-from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import ravel
+from diamond.compiler.exchange.payloads.integers import pack_bits, unpack_bits
 from diamond.compiler.exchange.payloads.uncompressed import (
     average_uncompressed,
     merge_leaves,
@@ -79,10 +79,11 @@ def _vote_on_signs(values: Leaves, wire: Wire) -> Leaves:
     votes = (vector >= 0).astype(jnp.uint8).reshape(wire.size, -1)
     chunk_size = votes.shape[1]
     # Row i of `received` holds member i's votes on the local chunk.
-    received = integers.unpack(wire.all_to_all(integers.pack(votes, 1)), 1, chunk_size)
+    packed_votes = wire.all_to_all(pack_bits(votes, width=1))
+    received = unpack_bits(packed_votes, width=1, block=chunk_size)
     num_positive = jnp.sum(received, axis=0, dtype=jnp.int32)
     outcome = (2 * num_positive >= wire.size).astype(jnp.uint8)
-    outcomes = wire.all_gather(integers.pack(outcome[None], 1)[0])
-    is_positive = integers.unpack(outcomes, 1, chunk_size).reshape(-1)
+    outcomes = wire.all_gather(pack_bits(outcome[None], width=1)[0])
+    is_positive = unpack_bits(outcomes, width=1, block=chunk_size).reshape(-1)
     # Map the bits {0, 1} to the signs {-1, +1}.
     return unravel(2 * is_positive.astype(vector.dtype) - 1)

@@ -17,7 +17,7 @@ Communication Operations in MPICH, IJHPCA 2005.
 
 import jax
 
-from diamond.compiler.exchange.topologies import doubling_pairs
+from diamond.compiler.exchange.topologies import list_doubling_distances
 from diamond.compiler.exchange.wire import Wire
 
 
@@ -26,13 +26,10 @@ def tree_sum(vector: jax.Array, wire: Wire) -> jax.Array:
 
     Args:
         vector: This member's values, `[n]`.
-        wire: Collectives over the axis.
+        wire: Collectives over the axis, whose size must be a power of two.
 
     Returns:
         The sum over all members, `[n]`, bitwise identical on each.
-
-    Raises:
-        ValueError: If the axis size is not a power of two.
 
     Example:
         >>> from diamond.compiler.exchange.wire import MessageRecorder
@@ -42,7 +39,12 @@ def tree_sum(vector: jax.Array, wire: Wire) -> jax.Array:
         >>> [message.elements for message in recorder.messages]
         [8, 8]
     """
-    for _, partners in doubling_pairs(wire.size, "tree"):
+    for distance in list_doubling_distances(wire.size):
         # Floating-point addition is commutative, so both partners get the same bits.
-        vector = vector + wire.permute(vector, partners)
+        vector = vector + swap_with_partner(vector, distance, wire)
     return vector
+
+
+def swap_with_partner(vector: jax.Array, distance: int, wire: Wire) -> jax.Array:
+    """Sends a vector to member `rank XOR distance` and returns that member's."""
+    return wire.permute(vector, tuple((i, i ^ distance) for i in range(wire.size)))

@@ -36,11 +36,11 @@ from typing import NamedTuple
 
 import jax
 
-from diamond.compiler.exchange.compression.topk import GATHER_REASON
 from diamond.compiler.exchange.contract import Compressor, Leaves
 from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.payloads.per_tensor import add_residual, zeros_like
 from diamond.compiler.exchange.payloads.sparse import (
+    GATHER_REASON,
     average_sparse,
     find_largest_indices,
     zero_at,

@@ -42,12 +42,14 @@ import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Compressor, Leaves, map_with_index
 from diamond.compiler.exchange.payloads.bucket import round_up
-from diamond.compiler.exchange.payloads.per_tensor import (
-    add_residual,
-    average_in_one_message,
+from diamond.compiler.exchange.payloads.low_rank import (
     gram_schmidt,
     matmul,
     sample_matrix,
+)
+from diamond.compiler.exchange.payloads.per_tensor import (
+    add_residual,
+    average_in_one_message,
     zeros_like,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -107,9 +109,9 @@ def gradiveq(
     if keep > slice:
         raise ValueError(f"`keep` must be at most `slice` ({slice}), got {keep}")
 
-    def sample_columns(index: int, leaf: jax.Array) -> jax.Array:
+    def sample_columns(leaf_index: int, leaf: jax.Array) -> jax.Array:
         """Returns a leaf's initial basis: orthonormal noise, `[slice, keep]`."""
-        return gram_schmidt(sample_matrix(seed, index, (slice, keep), leaf.dtype))
+        return gram_schmidt(sample_matrix(seed, leaf_index, (slice, keep), leaf.dtype))
 
     def init(values: Leaves) -> GradiveqState:
         bases = jax.tree.map(
@@ -125,8 +127,8 @@ def gradiveq(
         compensated = add_residual(values, state.residual)
         if pattern == FIT_BASIS:
             means = average_in_one_message(compensated, wire)
-            initial = map_with_index(sample_columns, values)
-            bases = jax.tree.map(_update_basis, means, state.bases, initial)
+            initial_columns = map_with_index(sample_columns, values)
+            bases = jax.tree.map(_update_basis, means, state.bases, initial_columns)
             # All values were sent uncompressed, so the residual is zero.
             return means, GradiveqState(bases, zeros_like(values) if feedback else None)
         coefficients = jax.tree.map(_encode, compensated, state.bases)
@@ -154,7 +156,7 @@ def _to_rows(leaf: jax.Array, width: int) -> jax.Array:
     return jnp.pad(flat, (0, round_up(flat.size, width) - flat.size)).reshape(-1, width)
 
 
-def _update_basis(leaf: jax.Array, basis: Basis, initial: jax.Array) -> Basis:
+def _update_basis(leaf: jax.Array, basis: Basis, initial_columns: jax.Array) -> Basis:
     """Takes two steps of subspace iteration towards the rows' principal components."""
     rows = _to_rows(leaf, basis.mean_row.size)
     mean_row = jnp.sum(rows, axis=0) * (1 / len(rows))
@@ -164,7 +166,9 @@ def _update_basis(leaf: jax.Array, basis: Basis, initial: jax.Array) -> Basis:
     is_small = largest < jnp.finfo(rows.dtype).tiny
     centred = jnp.where(is_small, 0, centred * (1 / jnp.where(is_small, 1, largest)))
     # A zero column is a fixed point of the iteration, so reinitialize it.
-    columns = jnp.where(jnp.any(basis.columns != 0, axis=0), basis.columns, initial)
+    columns = jnp.where(
+        jnp.any(basis.columns != 0, axis=0), basis.columns, initial_columns
+    )
     for _ in range(2):
         columns = gram_schmidt(matmul(centred.T, matmul(centred, columns)))
     return Basis(columns, mean_row)
@@ -185,11 +189,11 @@ def _format_equations(
     slice: int, keep: int, every: int, feedback: bool
 ) -> tuple[str, ...]:
     """Returns the update in symbols, for `diamondc explain`."""
-    total = "{x} + e" if feedback else "{x}"
-    rows = f"X({total})" if feedback else f"X{total}"
+    operand = "{x} + e" if feedback else "{x}"
+    rows = f"X({operand})" if feedback else f"X{operand}"
     lines = [
         f"X(v) = {slice} values per row, U = {keep} columns",
-        f"once in {every}: {{y}} = mean of {total}; U, mu <- of X({{y}})",
+        f"once in {every}: {{y}} = mean of {operand}; U, mu <- of X({{y}})",
         f"else: {{y}} = (mean of {rows} - mu) U U^T + mu",
     ]
     if feedback:

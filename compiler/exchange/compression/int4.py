@@ -30,11 +30,12 @@ from jax.typing import DTypeLike
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.integers import (
     dequantize,
-    pack,
+    pack_bits,
     quantize,
-    unpack,
+    unpack_bits,
 )
 
+_CODE_BITS = 4
 _MAX_LEVEL = 7
 # Shifts the levels -7 .. 7 to the unsigned codes 1 .. 15 for bit packing.
 _ZERO_POINT = 8
@@ -69,7 +70,8 @@ def int4(*, block: int = 128, feedback: bool = True) -> Codec:
     def encode(vector: jax.Array, key: jax.Array | None = None) -> Int4Payload:
         del key
         levels, scales = quantize(vector.reshape(-1, block), _MAX_LEVEL)
-        return Int4Payload(pack((levels + _ZERO_POINT).astype(jnp.uint8), 4), scales)
+        codes = (levels + _ZERO_POINT).astype(jnp.uint8)
+        return Int4Payload(pack_bits(codes, _CODE_BITS), scales)
 
     def round_trip(vector: jax.Array, key: jax.Array | None = None) -> jax.Array:
         """Computes C(v) for error feedback, skipping the bit packing."""
@@ -79,7 +81,7 @@ def int4(*, block: int = 128, feedback: bool = True) -> Codec:
     def decode(payload: Int4Payload, dtype: DTypeLike) -> jax.Array:
         # The codes may have been flattened in transit, so restore one row per block.
         packed = payload.codes.reshape(len(payload.scales), -1)
-        codes = unpack(packed, 4, block)
+        codes = unpack_bits(packed, _CODE_BITS, block)
         return dequantize(codes.astype(dtype) - _ZERO_POINT, payload.scales)
 
     return Codec(

@@ -38,8 +38,7 @@ block by its mean magnitude, which has a smaller error than its root mean square
 
 import functools
 import math
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -52,7 +51,6 @@ from diamond.compiler.exchange.contract import (
     Leaves,
     Tree,
     map_leaves,
-    skip_smaller_than,
 )
 from diamond.compiler.exchange.equations import format_sum
 from diamond.compiler.exchange.payloads.compressed_mean import (
@@ -102,53 +100,30 @@ def onebit(*, is_warmup: bool, adam: AdamBetas | None, num_members: int) -> Comp
             "`onebit` requires an Adam optimizer: train with `adam(...)` or "
             "`adamw(...)`, or compress with `sign(...)`"
         )
-    signs = compressed_mean(sign(block=BLOCK, feedback=True), num_members)
+    b1, b2 = adam
+    sign_compressor = compressed_mean(sign(block=BLOCK, feedback=True), num_members)
 
-    # Both stages have the same state, so that the second continues from the first.
     def init(values: Leaves) -> OneBitState:
-        return OneBitState(zeros_like(values), signs.init(values))
+        return OneBitState(zeros_like(values), sign_compressor.init(values))
 
-    if is_warmup:
-        return _make_warmup_stage(init, b1=adam.b1)
-    return _make_sign_stage(init, signs, adam)
-
-
-def _make_warmup_stage(init: Callable[[Leaves], OneBitState], b1: float) -> Compressor:
-    """Returns the stage that averages exactly while tracking Adam's momentum."""
-
-    def mean(
+    def average_gradients(
         values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
+        """Averages exactly while tracking Adam's momentum."""
         del pattern
         means = average_in_one_message(values, wire)
         momentum = _update_momentum(state.momentum, means, b1)
         return means, OneBitState(momentum, state.residual)
 
-    return Compressor(
-        init=init,
-        mean=mean,
-        equations=(
-            "{y} = mean of {x}",
-            f"u <- {format_sum((b1, 'u'), (1 - b1, '{y}'))}",
-        ),
-        route="sum",
-        reason="an all-reduce sums the values while Adam warms up",
-        skip_reason=skip_smaller_than(BLOCK),
-    )
-
-
-def _make_sign_stage(
-    init: Callable[[Leaves], OneBitState], signs: Compressor, adam: AdamBetas
-) -> Compressor:
-    """Returns the stage that averages momenta through the compressor `signs`."""
-    b1 = adam.b1
-
-    def mean(
+    def average_momenta(
         values: Leaves, state: OneBitState, wire: Wire, pattern: int
     ) -> tuple[Leaves, OneBitState]:
+        """Averages the signs of the momenta and returns the equivalent gradient."""
         local_momentum = _update_momentum(state.momentum, values, b1)
         local_momentum = _mask_inactive(local_momentum, state.momentum)
-        momentum, residual = signs.mean(local_momentum, state.residual, wire, pattern)
+        momentum, residual = sign_compressor.mean(
+            local_momentum, state.residual, wire, pattern
+        )
         # Mask again, because the sign codec cannot represent an individual zero.
         momentum = _mask_inactive(momentum, state.momentum)
         # Invert Adam's momentum update, so that the optimizer reproduces `momentum`.
@@ -157,28 +132,29 @@ def _make_sign_stage(
         )
         return gradients, OneBitState(momentum, residual)
 
-    return Compressor(
+    warmup_stage = Compressor(
         init=init,
-        mean=mean,
-        equations=_format_equations(signs, b1),
-        route=signs.route,
-        reason=signs.reason,
-        skip_reason=skip_smaller_than(BLOCK),
-        fix_optimizer_state=functools.partial(freeze_second_moment, b2=adam.b2),
+        mean=average_gradients,
+        equations=(
+            "{y} = mean of {x}",
+            f"u <- {format_sum((b1, 'u'), (1 - b1, '{y}'))}",
+        ),
+        route="sum",
+        reason="an all-reduce sums the values while Adam warms up",
+        skip_reason=sign_compressor.skip_reason,
     )
+    # Both stages have the same state, so that the second continues from the first.
+    sign_stage = sign_compressor._replace(
+        init=init,
+        mean=average_momenta,
+        equations=_format_equations(sign_compressor.equations, b1),
+        fix_optimizer_state=functools.partial(freeze_second_moment, b2=b2),
+    )
+    return warmup_stage if is_warmup else sign_stage
 
 
-def _format_equations(signs: Compressor, b1: float) -> tuple[str, ...]:
-    """Returns the update in symbols, for `diamondc explain`."""
-    momentum = format_sum((b1, "u"), (1 - b1, "{x}"))
-    gradient = format_sum((1, "u'"), (-b1, "u"))
-    if b1 != 0:  # Both are sums of two terms.
-        momentum = f"({momentum})"
-        gradient = f"({gradient}) / {1 - b1:g}"
-    lines = [
-        line.replace("{y}", "u'").replace("{x}", momentum) for line in signs.equations
-    ]
-    return (*lines, f"{{y}} = {gradient}", "u <- u'")
+def _update_momentum(momentum: Leaves, values: Leaves, b1: float) -> Leaves:
+    return map_leaves(lambda m, v: b1 * m + (1 - b1) * v, momentum, values)
 
 
 def _mask_inactive(values: Leaves, momentum: Leaves) -> Leaves:
@@ -187,19 +163,19 @@ def _mask_inactive(values: Leaves, momentum: Leaves) -> Leaves:
     return map_leaves(lambda v, u: jnp.where(u == 0, 0 * v, v), values, momentum)
 
 
-def freeze_second_moment(before: Tree, after: Tree, b2: float) -> Tree:
+def freeze_second_moment(old_state: Tree, new_state: Tree, b2: float) -> Tree:
     """Reverts an update of Adam's bias-corrected second moment.
 
     Adam divides the second moment by 1 - b2^t, and the step count t keeps increasing.
     The old moment is therefore multiplied by the growth of that divisor.
 
     Args:
-        before: Optimizer state before the update.
-        after: Optimizer state after the update.
+        old_state: Optimizer state before the update.
+        new_state: Optimizer state after the update.
         b2: Decay rate of the second moment.
 
     Returns:
-        `after`, with `nu` replaced in every `optax.ScaleByAdamState`.
+        `new_state`, with `nu` replaced in every `optax.ScaleByAdamState`.
 
     Raises:
         ValueError: If the state contains no `optax.ScaleByAdamState`.
@@ -207,27 +183,36 @@ def freeze_second_moment(before: Tree, after: Tree, b2: float) -> Tree:
     # Compute b2^t - 1 as expm1(t log b2) to avoid cancellation for b2 close to 1.
     log_b2 = math.log(b2) if b2 > 0 else -math.inf
 
-    def is_adam(node: Any) -> bool:
+    def is_adam(node: object) -> bool:
         return isinstance(node, optax.ScaleByAdamState)
 
-    def freeze(old: Any, new: Any) -> Any:
+    def rescale(nu: jax.Array, old_count: jax.Array, new_count: jax.Array) -> jax.Array:
+        new_divisor = jnp.expm1(new_count.astype(nu.dtype) * log_b2)
+        old_divisor = jnp.expm1(old_count.astype(nu.dtype) * log_b2)
+        return nu * (new_divisor / old_divisor)
+
+    def freeze(old: Tree, new: Tree) -> Tree:
         if not is_adam(new):
             return new
+        nu = jax.tree.map(lambda leaf: rescale(leaf, old.count, new.count), old.nu)
+        return new._replace(nu=nu)
 
-        def rescale(nu: jax.Array) -> jax.Array:
-            new_divisor = jnp.expm1(new.count.astype(nu.dtype) * log_b2)
-            old_divisor = jnp.expm1(old.count.astype(nu.dtype) * log_b2)
-            return nu * (new_divisor / old_divisor)
-
-        return new._replace(nu=jax.tree.map(rescale, old.nu))
-
-    if not any(map(is_adam, jax.tree.leaves(after, is_leaf=is_adam))):
+    if not any(map(is_adam, jax.tree.leaves(new_state, is_leaf=is_adam))):
         raise ValueError(
             "`onebit` freezes Adam's second moment, but the optimizer's state has no "
             "`optax.ScaleByAdamState`: train with `optax.adam` or `optax.adamw`"
         )
-    return jax.tree.map(freeze, before, after, is_leaf=is_adam)
+    return jax.tree.map(freeze, old_state, new_state, is_leaf=is_adam)
 
 
-def _update_momentum(momentum: Leaves, values: Leaves, b1: float) -> Leaves:
-    return map_leaves(lambda m, v: b1 * m + (1 - b1) * v, momentum, values)
+def _format_equations(sign_equations: tuple[str, ...], b1: float) -> tuple[str, ...]:
+    """Returns the update in symbols, for `diamondc explain`."""
+    momentum = format_sum((b1, "u"), (1 - b1, "{x}"))
+    gradient = format_sum((1, "u'"), (-b1, "u"))
+    if b1 != 0:  # Both are sums of two terms.
+        momentum = f"({momentum})"
+        gradient = f"({gradient}) / {1 - b1:g}"
+    lines = [
+        line.replace("{y}", "u'").replace("{x}", momentum) for line in sign_equations
+    ]
+    return (*lines, f"{{y}} = {gradient}", "u <- u'")

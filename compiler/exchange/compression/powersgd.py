@@ -36,16 +36,18 @@ from diamond.compiler.exchange.contract import (
     Leaves,
     Shape,
     map_with_index,
-    skip_vectors,
+)
+from diamond.compiler.exchange.payloads.low_rank import (
+    gram_schmidt,
+    matmul,
+    sample_matrix,
 )
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
     average_in_one_message,
-    gram_schmidt,
-    matmul,
-    sample_matrix,
     zeros_like,
 )
+from diamond.compiler.exchange.payloads.uncompressed import skip_vectors
 from diamond.compiler.exchange.wire import Wire
 
 
@@ -72,24 +74,24 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
     Example:
         >>> compressor = powersgd(rank=2)
         >>> compressor.skip_reason((30, 40)), compressor.skip_reason((4, 40))
-        ('', 'less than twice as large as factors of rank 2')
+        (None, 'less than twice as large as factors of rank 2')
     """
 
-    def skip_reason(shape: Shape) -> str:
+    def skip_reason(shape: Shape) -> str | None:
         """Skips tensors for which the factors would not halve the traffic."""
         if len(shape) < 2:
             return skip_vectors(shape)
         n, m = _choose_matrix_shape(shape)
         if 2 * min(rank, n, m) * (n + m) < n * m:
-            return ""
+            return None
         return f"less than twice as large as factors of rank {rank}"
 
-    def init(values: Leaves) -> PowerSgdState:
-        def init_factor(index: int, leaf: jax.Array) -> jax.Array:
-            n, m = _choose_matrix_shape(leaf.shape)
-            return sample_matrix(seed, index, (m, min(rank, n, m)), leaf.dtype)
+    def sample_right_factor(leaf_index: int, leaf: jax.Array) -> jax.Array:
+        n, m = _choose_matrix_shape(leaf.shape)
+        return sample_matrix(seed, leaf_index, (m, min(rank, n, m)), leaf.dtype)
 
-        right = map_with_index(init_factor, values)
+    def init(values: Leaves) -> PowerSgdState:
+        right = map_with_index(sample_right_factor, values)
         return PowerSgdState(right, zeros_like(values) if feedback else None)
 
     def mean(
@@ -144,10 +146,10 @@ def _reconstruct(left: jax.Array, right: jax.Array, template: jax.Array) -> jax.
 
 def _format_equations(rank: int, feedback: bool) -> tuple[str, ...]:
     """Returns the update in symbols, for `diamondc explain`."""
-    total = "({x} + e)" if feedback else "{x}"
+    operand = "({x} + e)" if feedback else "{x}"
     lines = (
-        f"P = orthonormal columns of the mean of {total} Q, rank {rank}",
-        f"Q <- mean of {total}^T P",
+        f"P = orthonormal columns of the mean of {operand} Q, rank {rank}",
+        f"Q <- mean of {operand}^T P",
         "{y} = P Q^T",
     )
     residual = "e <- {x} + e - P P^T ({x} + e)"

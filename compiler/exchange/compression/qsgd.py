@@ -36,9 +36,9 @@ from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
 from diamond.compiler.exchange.payloads.integers import (
     SMALLEST_SCALE,
     max_abs,
-    pack,
+    pack_bits,
     sum_blocks,
-    unpack,
+    unpack_bits,
 )
 from diamond.compiler.random_bits import uniform
 
@@ -75,25 +75,27 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
     def encode(vector: jax.Array, key: jax.Array) -> QsgdPayload:
         buckets = vector.reshape(-1, bucket)
         # Scale by a power of two first, because the squares of large values overflow.
-        unit = floor_to_power_of_two(max_abs(buckets))
-        scaled = buckets * (1 / unit)[:, None]
-        norms = (jnp.sqrt(sum_blocks(scaled * scaled)) * unit).astype(jnp.float32)
+        power_of_two = floor_to_power_of_two(max_abs(buckets))
+        scaled = buckets * (1 / power_of_two)[:, None]
+        norms = (jnp.sqrt(sum_blocks(scaled * scaled)) * power_of_two).astype(
+            jnp.float32
+        )
         # Clamp a norm that overflows fp32 although the bucket's values are finite.
-        overflowed = jnp.isinf(norms) & jnp.isfinite(jnp.sum(scaled, axis=1))
-        norms = jnp.where(overflowed, jnp.finfo(jnp.float32).max, norms)
+        has_overflowed = jnp.isinf(norms) & jnp.isfinite(jnp.sum(scaled, axis=1))
+        norms = jnp.where(has_overflowed, jnp.finfo(jnp.float32).max, norms)
         # Quantize against the fp32 norm that the receiver sees, to stay unbiased.
         decoded_norms = norms.astype(vector.dtype)
-        level_scale = max_level * (1 / (decoded_norms * (1 / unit)))
+        level_scale = max_level * (1 / (decoded_norms * (1 / power_of_two)))
         level_scale = jnp.where(decoded_norms < SMALLEST_SCALE, 0, level_scale)
         noise = uniform(key, buckets.shape).astype(vector.dtype)
         levels = jnp.floor(jnp.abs(scaled) * level_scale[:, None] + noise)
         levels = jnp.minimum(levels, max_level)
         codes = jnp.where(buckets < 0, -levels, levels) + zero_point
-        return QsgdPayload(pack(codes.astype(jnp.uint8), bits), norms)
+        return QsgdPayload(pack_bits(codes.astype(jnp.uint8), bits), norms)
 
     def decode(payload: QsgdPayload, dtype: DTypeLike) -> jax.Array:
         packed = payload.codes.reshape(len(payload.norms), -1)
-        levels = unpack(packed, bits, bucket).astype(dtype) - zero_point
+        levels = unpack_bits(packed, bits, bucket).astype(dtype) - zero_point
         step_sizes = payload.norms.astype(dtype) * (1 / max_level)
         values: jax.Array = levels * step_sizes[:, None]
         return values.reshape(-1)

@@ -24,19 +24,20 @@ Zheng, Z. Huang, J. Kwok, arXiv 1905.10936, 2019); J. Bernstein et al., signSGD:
 Compressed Optimisation for Non-Convex Problems, arXiv 1802.04434, 2018.
 """
 
+import math
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
-from diamond.compiler.exchange.contract import Codec, skip_smaller_than
+from diamond.compiler.exchange.contract import Codec, Shape
 from diamond.compiler.exchange.payloads.finite_sums import make_prescale
 from diamond.compiler.exchange.payloads.integers import (
     SMALLEST_SCALE,
-    pack,
+    pack_bits,
     sum_blocks,
-    unpack,
+    unpack_bits,
 )
 
 
@@ -83,17 +84,6 @@ def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
         scales = scales.astype(jnp.float32)
         return blocks >= 0, jnp.where(scales < SMALLEST_SCALE, 0, scales)
 
-    def encode(vector: jax.Array, key: jax.Array | None = None) -> SignPayload:
-        del key
-        signs, scales = quantize(vector)
-        return SignPayload(pack(signs.astype(jnp.uint8), 1), scales)
-
-    def round_trip(vector: jax.Array, key: jax.Array | None = None) -> jax.Array:
-        """Computes C(v) for error feedback, skipping the bit packing."""
-        del key
-        signs, scales = quantize(vector)
-        return dequantize(signs, scales, vector.dtype)
-
     def dequantize(signs: jax.Array, scales: jax.Array, dtype: DTypeLike) -> jax.Array:
         magnitudes = scales[:, None].astype(dtype)
         values = jnp.where(signs, magnitudes, -magnitudes)
@@ -102,9 +92,23 @@ def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
             values = jnp.where(jnp.arange(block) < counts[:, None], values, 0)
         return values.reshape(-1)
 
+    def encode(vector: jax.Array, key: jax.Array | None = None) -> SignPayload:
+        del key
+        signs, scales = quantize(vector)
+        return SignPayload(pack_bits(signs.astype(jnp.uint8), 1), scales)
+
+    def round_trip(vector: jax.Array, key: jax.Array | None = None) -> jax.Array:
+        """Computes C(v) for error feedback, skipping the bit packing."""
+        del key
+        signs, scales = quantize(vector)
+        return dequantize(signs, scales, vector.dtype)
+
     def decode(payload: SignPayload, dtype: DTypeLike) -> jax.Array:
         packed = payload.signs.reshape(len(payload.scales), -1)
-        return dequantize(unpack(packed, 1, block) == 1, payload.scales, dtype)
+        return dequantize(unpack_bits(packed, 1, block) == 1, payload.scales, dtype)
+
+    def skip_reason(shape: Shape) -> str | None:
+        return f"smaller than a block of {block}" if math.prod(shape) < block else None
 
     return Codec(
         encode=encode,
@@ -112,7 +116,7 @@ def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
         block=block,
         equation=f"C(v) = s sgn(v), s = mean|v| in blocks of {block}",
         feedback=feedback,
-        skip_reason=skip_smaller_than(block),
+        skip_reason=skip_reason,
         round_trip=round_trip,
         with_counts=lambda counts: _make_codec(block, feedback, counts),
     )

@@ -33,9 +33,9 @@ from diamond.compiler.exchange.contract import (
     Leaves,
     map_with_index,
 )
-from diamond.compiler.exchange.payloads import integers
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
+from diamond.compiler.exchange.payloads.integers import pack_bits, unpack_bits
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route
 from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform
@@ -65,6 +65,7 @@ def ternary(*, clip: float = 2.5, num_members: int) -> Compressor:
         ('gather', 'two_phase')
     """
     route, reason = _choose_route(num_members)
+    sum_codes = _sum_by_gathering if route == "gather" else _sum_in_two_phases
 
     def mean(
         values: Leaves, state: TernaryState, wire: Wire, pattern: int
@@ -73,13 +74,9 @@ def ternary(*, clip: float = 2.5, num_members: int) -> Compressor:
         del pattern
         scales = _agree_on_scales(values, clip, wire)
         codes = _sample_codes(values, scales, state.num_rounds, wire)
-        num_chunks = 1 if route == "gather" else wire.size
-        # Pad so that every chunk fills a whole number of bytes.
-        vector, unravel = ravel(codes, num_chunks=_CODES_PER_BYTE * num_chunks)
-        totals = _sum_codes(vector.reshape(num_chunks, -1), wire)
         means = jax.tree.map(
             lambda total, s: total.astype(s.dtype) * (s * (1 / wire.size)),
-            unravel(totals),
+            sum_codes(codes, wire),
             scales,
         )
         return means, TernaryState(state.num_rounds + 1)
@@ -111,10 +108,10 @@ def _compute_local_scale(leaf: jax.Array, clip: float) -> jax.Array:
         return largest
     inverse_size = 1 / leaf.size
     # Scale by a power of two first, because the squares of large values overflow.
-    unit = floor_to_power_of_two(largest)
-    scaled = leaf * (1 / unit)
+    power_of_two = floor_to_power_of_two(largest)
+    scaled = leaf * (1 / power_of_two)
     centred = scaled - jnp.sum(scaled) * inverse_size
-    sigma = jnp.sqrt(jnp.sum(centred * centred) * inverse_size) * unit
+    sigma = jnp.sqrt(jnp.sum(centred * centred) * inverse_size) * power_of_two
     return jnp.minimum(largest, clip * sigma)
 
 
@@ -124,9 +121,9 @@ def _sample_codes(
     """Samples an int8 code of -1, 0 or 1 for each value."""
     seed = wire.derive_seed(Stream.TERNARIES)
 
-    def sample(index: int, leaf: jax.Array) -> jax.Array:
-        scale = scales[index]
-        key = make_key(fold_in(seed, index), num_rounds, wire.rank())
+    def sample(leaf_index: int, leaf: jax.Array) -> jax.Array:
+        scale = scales[leaf_index]
+        key = make_key(fold_in(seed, leaf_index), num_rounds, wire.rank())
         threshold = uniform(key, leaf.shape).astype(leaf.dtype)
         # Divide in two steps, because the reciprocal of a huge scale underflows to 0.
         prescale = 1 / floor_to_power_of_two(scale)
@@ -137,23 +134,32 @@ def _sample_codes(
     return map_with_index(sample, values)
 
 
-def _sum_codes(chunks: jax.Array, wire: Wire) -> jax.Array:
-    """Sums the codes over all members, returning `[n]` integers.
+def _sum_by_gathering(codes: Leaves, wire: Wire) -> Leaves:
+    """Sums the codes over all members, each of which receives all of them."""
+    vector, unravel = ravel(codes, num_chunks=_CODES_PER_BYTE)
+    packed = wire.all_gather(_pack_codes(vector.reshape(1, -1))[0])
+    return unravel(jnp.sum(_unpack_codes(packed), axis=0, dtype=jnp.int8))
 
-    Args:
-        chunks: `int8[1, n]` to all-gather the codes, or `int8[N, n / N]` to have each
-            member sum one chunk and broadcast the result.
-        wire: Collectives over the mesh axis.
-    """
-    # Shift the codes to 0, 1, 2 for bit packing.
-    packed = integers.pack((chunks + 1).astype(jnp.uint8), _CODE_BITS)
-    is_gathered = len(chunks) == 1
-    received = wire.all_gather(packed[0]) if is_gathered else wire.all_to_all(packed)
-    codes = integers.unpack(received, _CODE_BITS, chunks.shape[1]).astype(jnp.int8) - 1
-    if is_gathered:
-        return jnp.sum(codes, axis=0, dtype=jnp.int8)
+
+def _sum_in_two_phases(codes: Leaves, wire: Wire) -> Leaves:
+    """Sums the codes over all members, each of which adds and broadcasts one chunk."""
+    # Pad so that every chunk fills a whole number of bytes.
+    vector, unravel = ravel(codes, num_chunks=_CODES_PER_BYTE * wire.size)
+    packed = wire.all_to_all(_pack_codes(vector.reshape(wire.size, -1)))
     dtype = jnp.int8 if wire.size <= _MAX_INT8_MEMBERS else jnp.int16
-    return wire.all_gather(jnp.sum(codes, axis=0, dtype=dtype)).reshape(-1)
+    chunk_total = jnp.sum(_unpack_codes(packed), axis=0, dtype=dtype)
+    return unravel(wire.all_gather(chunk_total).reshape(-1))
+
+
+def _pack_codes(codes: jax.Array) -> jax.Array:
+    """Shifts rows of codes to 0, 1, 2 and packs them into bytes."""
+    return pack_bits((codes + 1).astype(jnp.uint8), _CODE_BITS)
+
+
+def _unpack_codes(packed: jax.Array) -> jax.Array:
+    """Inverts `_pack_codes`."""
+    num_codes = packed.shape[1] * _CODES_PER_BYTE
+    return unpack_bits(packed, _CODE_BITS, num_codes).astype(jnp.int8) - 1
 
 
 def _choose_route(num_members: int) -> tuple[Route, str]:

@@ -27,13 +27,12 @@ from typing import NamedTuple
 from diamond.compiler.exchange.contract import Compressor, Leaves
 from diamond.compiler.exchange.payloads.per_tensor import add_residual, zeros_like
 from diamond.compiler.exchange.payloads.sparse import (
+    GATHER_REASON,
     average_sparse,
     find_largest_indices,
     zero_at,
 )
 from diamond.compiler.exchange.wire import Wire
-
-GATHER_REASON = "each member sends other indices, so an all-reduce cannot sum them"
 
 
 class TopKState(NamedTuple):
@@ -68,18 +67,18 @@ def topk(*, density: float = 0.01, feedback: bool = True) -> Compressor:
         residual = zero_at(compensated, indices) if feedback else None
         return average_sparse(compensated, indices, wire), TopKState(residual)
 
-    # Equations for display. The caller substitutes the input {x} and the output {y}.
-    selection = f"the largest {density:g} of each tensor, 0 elsewhere"
-    without_feedback = (f"{{y}} = mean of c({{x}}), c(p) = {selection}",)
-    with_feedback = (
-        f"c(p) = {selection}",
-        "{y} = mean of c({x} + e)",
-        "e <- {x} + e - c({x} + e)",
-    )
     return Compressor(
         init=init,
         mean=mean,
-        equations=with_feedback if feedback else without_feedback,
+        equations=_format_equations(density, feedback),
         route="gather",
         reason=GATHER_REASON,
     )
+
+
+def _format_equations(density: float, feedback: bool) -> tuple[str, ...]:
+    """Returns the update in symbols. The caller fills in input {x} and output {y}."""
+    selection = f"c(p) = the largest {density:g} of each tensor, 0 elsewhere"
+    if not feedback:
+        return (f"{{y}} = mean of c({{x}}), {selection}",)
+    return selection, "{y} = mean of c({x} + e)", "e <- {x} + e - c({x} + e)"

@@ -1,1 +1,1 @@
-"""Consistency rules: synchronous, stale and periodic synchronization of replicas."""
+"""Consistency rules: synchronous, stale and periodic exchanges between replicas."""

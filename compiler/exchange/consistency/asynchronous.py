@@ -27,6 +27,8 @@ W. Zhang et al., Staleness-aware Async-SGD for Distributed Deep Learning, arXiv
 with Delay Compensation, arXiv 1609.08326, 2016 (dc; strength 0.04).
 """
 
+from typing import Literal
+
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
@@ -43,7 +45,7 @@ from diamond.compiler.exchange.wire import Wire
 def asynchronous(
     *,
     max_staleness: int = 4,
-    compensation: str = "none",
+    compensation: Literal["none", "damped", "dc"] = "none",
     strength: float = 0.04,
     distribution: DelayDistribution,
     wire: Wire,
@@ -94,14 +96,14 @@ def asynchronous(
         return gradients
 
     correction = "g g (x - x of tau steps ago)"
-    compensations = {
+    compensation_equations = {
         "none": (),
         "damped": ("g <- g / max(tau, 1)",),
         "dc": (f"g <- {format_sum((1, 'g'), (strength, correction))}",),
     }
     equations = (
-        f"g is taken at x of tau steps ago, tau drawn: {distribution.name}",
-        *compensations[compensation],
+        f"g is taken at x of tau steps ago, tau drawn: {distribution.description}",
+        *compensation_equations[compensation],
         "g <- mean[g]",
     )
     rule = make_stale_rule(max_staleness, view, equations)

@@ -53,18 +53,18 @@ def hogwild(
         'g <- mean[g]'
     """
 
-    def sample_ages(index: int, leaf: jax.Array, clock: jax.Array) -> jax.Array:
+    def sample_ages(leaf_index: int, leaf: jax.Array, clock: jax.Array) -> jax.Array:
         """Samples the staleness of every coordinate of one leaf."""
-        seed = fold_in(wire.derive_seed(Stream.AGES), index)
+        seed = fold_in(wire.derive_seed(Stream.AGES), leaf_index)
         key = make_key(seed, clock, wire.rank())
         # Index the noise by global position, so that sharding does not change ages.
         if global_positions is not None:
-            noise = uniform_at(key, global_positions(index))
+            noise = uniform_at(key, global_positions(leaf_index))
         else:
             noise = uniform(key, leaf.shape)
         # A 16-bit float would round samples up to 1, giving an age out of range.
         noise = noise.astype(jnp.promote_types(leaf.dtype, jnp.float32))
-        return jnp.floor(noise * (max_staleness + 1)).astype("int32")
+        return jnp.floor(noise * (max_staleness + 1)).astype(jnp.int32)
 
     def view(params: Leaves, state: Versions) -> Leaves:
         """Returns the mixture of versions at which the gradient is evaluated."""

@@ -8,7 +8,7 @@ mean displacement d of the replicas x_i from the anchor as a gradient:
                           a <- x_i
 
 If the mean is exact and the outer optimizer is `average`, the parameters are averaged
-directly and no anchor is needed. If an outer mesh axis synchronizes in the same step,
+directly and no anchor is needed. If an outer mesh axis exchanges in the same step,
 the anchor is taken afterwards, so that the next displacement does not undo that update.
 By default the inner optimizer state stays local. An optional `correction` counteracts
 drift on heterogeneous data at every step.
@@ -98,14 +98,14 @@ def local(
         return map_leaves(lambda a, x: a - x, state.anchor, params)
 
     def apply_mean(
-        params: Leaves, displacements: Leaves, old_params: Leaves, state: LocalState
+        params: Leaves, mean: Leaves, old_params: Leaves, state: LocalState
     ) -> tuple[Leaves, LocalState]:
         """Takes the outer step on the mean displacement and updates the correction."""
         # mean(a - x) - (a - x_i) = x_i - mean(x), which needs no extra communication.
-        local_displacements = contribute(params, old_params, state)
-        deviation = map_leaves(operator.sub, displacements, local_displacements)
+        displacement = contribute(params, old_params, state)
+        deviation = map_leaves(operator.sub, mean, displacement)
         correction_state = correction.update(deviation, state.correction)
-        params, outer_state = outer.step(state.anchor, displacements, state.outer)
+        params, outer_state = outer.step(state.anchor, mean, state.outer)
         # `reset_anchor` updates the anchor later, once all outer axes have exchanged.
         return params, LocalState(state.anchor, outer_state, correction_state)
 

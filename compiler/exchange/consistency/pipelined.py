@@ -26,6 +26,7 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Leaves, PendingMeans, Rule
+from diamond.dsl.diagnostics.wording import format_count
 
 
 class PipelinedState(NamedTuple):
@@ -73,13 +74,13 @@ def pipelined(*, delay: int = 1) -> Rule:
         oldest, *rest = state.means
         return oldest, PipelinedState((*rest, mean))
 
-    delay_in_words = "1 step ago" if delay == 1 else f"{delay} steps ago"
+    age = format_count(delay, "step")
     return Rule(
         subject="gradients",
         every=1,
         init=init,
         contribute=lambda gradients, params, state: gradients,
         apply_mean=apply_mean,
-        equations=("m = mean[g]", f"g <- m of {delay_in_words}, 0 at first"),
+        equations=("m = mean[g]", f"g <- m of {age} ago, 0 at first"),
         pending_means=PENDING_MEANS,
     )

@@ -111,7 +111,7 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
         equations=(
             "p <- p + g",
             "r = p, p <- 0 after w steps without sending, else r = 0",
-            f"w is drawn when the copy sends: {distribution.name}",
+            f"w is drawn when the replica sends: {distribution.description}",
             "m = mean[r]",
             f"g <- m + (g - r) / {wire.size}",
         ),

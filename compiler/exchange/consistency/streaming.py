@@ -1,4 +1,4 @@
-"""Streaming DiLoCo: synchronizes fragments of the model at staggered steps.
+"""Streaming DiLoCo: exchanges fragments of the model at staggered steps.
 
 This is local SGD with lower peak bandwidth. The parameters are split into P fragments,
 which are exchanged H/P steps apart. Each fragment has an *anchor* a, its global value,
@@ -116,7 +116,7 @@ def streaming(
         params = jax.tree.map(lambda x, a: merge * x + (1 - merge) * a, params, anchor)
         return params, state
 
-    def on_send(params: Leaves, state: StreamingState) -> StreamingState:
+    def take_snapshot(params: Leaves, state: StreamingState) -> StreamingState:
         """Records the snapshot p, if local progress is kept."""
         return state._replace(snapshot=params) if keeps_progress else state
 
@@ -127,7 +127,7 @@ def streaming(
         if delay:
             # Only store the mean. The training step calls `merge_mean` through
             # `pending_means` after `delay` steps.
-            return params, on_send(params, state)._replace(pending_mean=mean)
+            return params, take_snapshot(params, state)._replace(pending_mean=mean)
         return merge_mean(params, mean, state)
 
     def detach(state: StreamingState) -> tuple[tuple[Leaves, ...], StreamingState]:
@@ -138,7 +138,7 @@ def streaming(
         detach=detach,
         attach=lambda means, state: state._replace(pending_mean=means[0]),
         apply_oldest=merge_mean,
-        on_send=on_send,
+        on_send=take_snapshot,
     )
     return Rule(
         subject="parameters",

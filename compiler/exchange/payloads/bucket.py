@@ -11,10 +11,12 @@ itself is needed.
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import NamedTuple, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
+
+from diamond.compiler.exchange.contract import Shape, Tree
 
 T = TypeVar("T")
 
@@ -38,13 +40,13 @@ class Bucket(NamedTuple):
         size: Length of the vector, padding included.
     """
 
-    shapes: tuple[tuple[int, ...], ...]
+    shapes: tuple[Shape, ...]
     block: int
     size: int
 
 
 def make_bucket(
-    shapes: tuple[tuple[int, ...], ...], *, block: int, num_chunks: int = 1
+    shapes: tuple[Shape, ...], *, block: int, num_chunks: int = 1
 ) -> Bucket:
     """Computes the layout for leaves of the given shapes.
 
@@ -76,31 +78,29 @@ def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
         >>> count_block_values(make_bucket(((3,), (2, 5)), block=4), 4)
         Array([3, 4, 4, 2], dtype=int32)
     """
-    # Only the last block of each leaf can be partial. `start` counts blocks.
+    # Only the last block of each leaf can be partial.
     partial_blocks, counts = [], []
-    start = 0
+    first_block = 0
     for shape in bucket.shapes:
-        full, remainder = divmod(math.prod(shape), block)
+        num_full_blocks, remainder = divmod(math.prod(shape), block)
         if remainder:
-            partial_blocks.append(start + full)
+            partial_blocks.append(first_block + num_full_blocks)
             counts.append(remainder)
-        start += round_up(math.prod(shape), bucket.block) // block
+        first_block += round_up(math.prod(shape), bucket.block) // block
     if not partial_blocks:
         return None
     full_counts = jnp.full(bucket.size // block, block, jnp.int32)
     return full_counts.at[jnp.array(partial_blocks)].set(jnp.array(counts, jnp.int32))
 
 
-def pack(tree: Any, bucket: Bucket) -> jax.Array:
+def pack(tree: Tree, bucket: Bucket) -> jax.Array:
     """Concatenates the leaves of a non-empty pytree into `[bucket.size]`."""
-    pieces = []
-    length = 0
-    for leaf in jax.tree.leaves(tree):
-        size = round_up(leaf.size, bucket.block)
-        pieces.append(jnp.pad(leaf.reshape(-1), (0, size - leaf.size)))
-        length += size
-    pieces.append(jnp.zeros(bucket.size - length, pieces[0].dtype))
-    return jnp.concatenate(pieces)
+    pieces = [
+        jnp.pad(leaf.reshape(-1), (0, round_up(leaf.size, bucket.block) - leaf.size))
+        for leaf in jax.tree.leaves(tree)
+    ]
+    padding = jnp.zeros(bucket.size - sum(map(len, pieces)), pieces[0].dtype)
+    return jnp.concatenate([*pieces, padding])
 
 
 def unpack(vector: jax.Array, bucket: Bucket, template: T) -> T:
@@ -127,6 +127,6 @@ def ravel(
     return pack(tree, bucket), lambda vector: unpack(vector, bucket, tree)
 
 
-def get_leaf_shapes(tree: Any) -> tuple[tuple[int, ...], ...]:
+def get_leaf_shapes(tree: Tree) -> tuple[Shape, ...]:
     """Returns the shapes of a tree's leaves, in the tree's order."""
     return tuple(tuple(leaf.shape) for leaf in jax.tree.leaves(tree))

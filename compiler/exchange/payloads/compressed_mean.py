@@ -105,11 +105,12 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
         if not codec.feedback:
             return FeedbackState(None, None, num_rounds)
         dtype = jax.tree.leaves(values)[0].dtype
-        worker = jnp.zeros(make_layout(values).size, dtype)
-        server = None
-        if route == "two_phase":
-            server = jnp.zeros(len(worker) // num_members, dtype)
-        return FeedbackState(worker, server, num_rounds)
+        size = make_layout(values).size
+        return FeedbackState(
+            worker=jnp.zeros(size, dtype),
+            server=None if route == "gather" else jnp.zeros(size // num_chunks, dtype),
+            num_rounds=num_rounds,
+        )
 
     def mean(
         values: Leaves, state: FeedbackState, wire: Wire, pattern: int
@@ -117,40 +118,48 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
         """Encodes all leaves as one vector and averages it along the route."""
         del pattern
         bucket = make_layout(values)
-        dtype = jax.tree.leaves(values)[0].dtype
         counts = find_block_counts(codec, bucket)
         vector_codec = with_block_counts(codec, counts)
         vector = pack(values, bucket)
         key = make_rounding_key(state.num_rounds, wire)
-        payload, worker = encode_with_residual(vector, state.worker, vector_codec, key)
+        payload, residual = encode_with_residual(
+            vector, state.worker, vector_codec, key
+        )
         if route == "gather":
             payloads = jax.tree.map(wire.all_gather, payload)
-            vector = average_payloads(payloads, num_members, vector_codec, dtype)
-            server = None
+            vector = average_payloads(payloads, num_members, vector_codec, vector.dtype)
         else:
-            chunk, chunk_codec = average_local_chunk(
-                payload, counts, codec, wire, dtype
+            vector, state = _average_in_two_phases(
+                payload, counts, state, codec, wire, vector.dtype
             )
-            # Offset the rank, so that the server's rounding noise is independent of
-            # every worker's.
-            key = make_rounding_key(state.num_rounds, wire, offset=num_members)
-            payload, server = encode_with_residual(
-                chunk, state.server, chunk_codec, key
-            )
-            # The gathered payload spans all chunks, so `chunk_codec` does not apply.
-            # The generic codec may decode padding to nonzero values, which `unpack`
-            # drops.
-            payload = jax.tree.map(
-                lambda part: wire.all_gather(part).reshape(-1, *part.shape[1:]), payload
-            )
-            vector = codec.decode(payload, dtype)
-        state = FeedbackState(worker, server, increment_count(state.num_rounds))
+        state = FeedbackState(residual, state.server, increment_count(state.num_rounds))
         return unpack(vector, bucket, values), state
 
     equations = _format_equations(codec, route)
     return Compressor(
         init, mean, equations, route, reason, skip_reason=codec.skip_reason
     )
+
+
+def _average_in_two_phases(
+    payload: Payload,
+    counts: jax.Array | None,
+    state: FeedbackState,
+    codec: Codec,
+    wire: Wire,
+    dtype: DTypeLike,
+) -> tuple[jax.Array, FeedbackState]:
+    """Returns the mean of the payloads, and `state` with the new server residual."""
+    chunk, chunk_codec = average_local_chunk(payload, counts, codec, wire, dtype)
+    # Offset the rank, so that the rounding noise is independent of the first phase's.
+    key = make_rounding_key(state.num_rounds, wire, offset=wire.size)
+    payload, residual = encode_with_residual(chunk, state.server, chunk_codec, key)
+    payload = jax.tree.map(
+        lambda x: wire.all_gather(x).reshape(-1, *x.shape[1:]), payload
+    )
+    # The gathered payload spans all chunks, so `chunk_codec` does not apply. The
+    # generic codec may decode padding to nonzero values, which `unpack` drops.
+    return codec.decode(payload, dtype), state._replace(server=residual)
 
 
 def find_block_counts(codec: Codec, bucket: Bucket) -> jax.Array | None:
@@ -186,11 +195,11 @@ def encode_with_residual(
     """
     if residual is None:
         return codec.encode(vector, key), None
-    total = vector + residual
-    payload = codec.encode(total, key)
+    compensated = vector + residual
+    payload = codec.encode(compensated, key)
     if codec.round_trip is not None:
-        return payload, total - codec.round_trip(total, key)
-    return payload, total - codec.decode(payload, vector.dtype)
+        return payload, compensated - codec.round_trip(compensated, key)
+    return payload, compensated - codec.decode(payload, vector.dtype)
 
 
 def average_local_chunk(
@@ -216,7 +225,7 @@ def average_local_chunk(
         counts = counts.reshape(wire.size, -1)[wire.rank()]
     chunk_codec = with_block_counts(codec, counts)
     payloads = jax.tree.map(
-        lambda part: wire.all_to_all(part.reshape(wire.size, -1, *part.shape[1:])),
+        lambda x: wire.all_to_all(x.reshape(wire.size, -1, *x.shape[1:])),
         payload,
     )
     return average_payloads(payloads, wire.size, chunk_codec, dtype), chunk_codec
@@ -235,8 +244,8 @@ def average_payloads(
         return total + codec.decode(payload, dtype) * prescale, None
 
     # Decoding inside the scan avoids materializing all decoded vectors.
-    first = codec.decode(jax.tree.map(lambda part: part[0], payloads), dtype) * prescale
-    rest = jax.tree.map(lambda part: part[1:], payloads)
+    first = codec.decode(jax.tree.map(lambda x: x[0], payloads), dtype) * prescale
+    rest = jax.tree.map(lambda x: x[1:], payloads)
     total, _ = jax.lax.scan(
         add, first, rest, unroll=min(num_members, MAX_UNROLLED_MEMBERS)
     )
@@ -274,16 +283,16 @@ def make_rounding_key(
 
 def _format_equations(codec: Codec, route: Route) -> tuple[str, ...]:
     """Returns the update in symbols, for `diamondc explain`."""
-    sent = "{x} + e" if codec.feedback else "{x}"
+    operand = "{x} + e" if codec.feedback else "{x}"
     lines = [codec.equation]
     if route == "gather":
-        lines.append(f"{{y}} = mean of C({sent})")
+        lines.append(f"{{y}} = mean of C({operand})")
     else:
         residual = " + s" if codec.feedback else ""
-        lines.append(f"m = mean of C({sent}){residual}, by chunks")
+        lines.append(f"m = mean of C({operand}){residual}, by chunks")
         lines.append("{y} = C(m)")
     if codec.feedback:
-        lines.append(f"e <- {{x}} + e - C({sent})")
+        lines.append(f"e <- {{x}} + e - C({operand})")
         if route == "two_phase":
             lines.append("s <- m - C(m)")
     return tuple(lines)

@@ -78,7 +78,7 @@ def sum_blocks(blocks: jax.Array) -> jax.Array:
     return jnp.sum(blocks, axis=1)
 
 
-def pack(codes: jax.Array, width: int) -> jax.Array:
+def pack_bits(codes: jax.Array, width: int) -> jax.Array:
     """Packs small unsigned codes into bytes.
 
     Args:
@@ -89,7 +89,7 @@ def pack(codes: jax.Array, width: int) -> jax.Array:
         `uint8[num_blocks, ceil(block * width / 8)]`.
 
     Example:
-        >>> pack(jnp.array([[1, 2, 3, 4]], jnp.uint8), 4)
+        >>> pack_bits(jnp.array([[1, 2, 3, 4]], jnp.uint8), 4)
         Array([[49, 66]], dtype=uint8)
     """
     num_blocks, block = codes.shape
@@ -100,11 +100,11 @@ def pack(codes: jax.Array, width: int) -> jax.Array:
     return functools.reduce(operator.or_, shifted)
 
 
-def unpack(packed: jax.Array, width: int, block: int) -> jax.Array:
-    """Inverts `pack`, returning `uint8[num_blocks, block]`.
+def unpack_bits(packed: jax.Array, width: int, block: int) -> jax.Array:
+    """Inverts `pack_bits`, returning `uint8[num_blocks, block]`.
 
     Example:
-        >>> unpack(jnp.array([[49, 66]], jnp.uint8), 4, 4)
+        >>> unpack_bits(jnp.array([[49, 66]], jnp.uint8), 4, 4)
         Array([[1, 2, 3, 4]], dtype=uint8)
     """
     shifts = jnp.arange(0, 8, width, dtype=jnp.uint8)

@@ -6,11 +6,10 @@ parallelism a device holds only a shard. Each device reduces its shard, and
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import ShardingAxis
+from diamond.compiler.exchange.contract import ShardingAxis, Tree
 from diamond.compiler.exchange.payloads.bucket import ravel
 from diamond.compiler.exchange.wire import Wire
 
@@ -30,7 +29,7 @@ def find_sharding_axes(
         >>> sharding = find_sharding_axes(
         ...     [chip, host], [("chip",), (), ("site", "chip")]
         ... )
-        >>> [(axis.wire.axis, axis.tensors) for axis in sharding]
+        >>> [(axis.wire.axis, axis.leaf_indices) for axis in sharding]
         [('chip', (0, 2))]
     """
     sharding_axes = []
@@ -42,8 +41,8 @@ def find_sharding_axes(
 
 
 def sum_over_shards(
-    partial_sums: Sequence[Any], sharding_axes: Sequence[ShardingAxis]
-) -> list[Any]:
+    partial_sums: Sequence[Tree], sharding_axes: Sequence[ShardingAxis]
+) -> list[Tree]:
     """Combines per-shard sums into sums over full tensors, inside `shard_map`.
 
     Args:
@@ -56,11 +55,11 @@ def sum_over_shards(
     """
     sums = list(partial_sums)
     for axis in sharding_axes:
-        vector, unravel = ravel([sums[index] for index in axis.tensors])
+        vector, unravel = ravel([sums[index] for index in axis.leaf_indices])
         # Gathering and adding locally gives every device the same summation order, so
         # replicas stay bitwise equal. XLA could also fuse a `psum` with an unrelated
         # one, and the compiled collectives could no longer be checked against the plan.
         totals = unravel(jnp.sum(axis.wire.all_gather(vector), axis=0))
-        for index, total in zip(axis.tensors, totals, strict=True):
+        for index, total in zip(axis.leaf_indices, totals, strict=True):
             sums[index] = total
     return sums

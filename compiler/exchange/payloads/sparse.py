@@ -14,6 +14,8 @@ from diamond.compiler.exchange.payloads.compressed_mean import MAX_UNROLLED_MEMB
 from diamond.compiler.exchange.payloads.finite_sums import make_prescale
 from diamond.compiler.exchange.wire import Wire
 
+GATHER_REASON = "each member sends other indices, so an all-reduce cannot sum them"
+
 
 def count_selected(density: float, size: int) -> int:
     """Returns k, the number of values sent for a tensor of `size`; at least 1.
@@ -37,7 +39,8 @@ def find_largest_indices(values: Leaves, density: float) -> Leaves:
 
     def find_largest(leaf: jax.Array) -> jax.Array:
         magnitudes = jnp.abs(leaf.reshape(-1))
-        return jax.lax.top_k(magnitudes, count_selected(density, leaf.size))[1]
+        _, indices = jax.lax.top_k(magnitudes, count_selected(density, leaf.size))
+        return indices
 
     return map_leaves(find_largest, values)
 

@@ -11,13 +11,13 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import (
     Codec,
     Compressor,
     Leaves,
+    Shape,
     State,
     map_leaves,
 )
@@ -41,6 +41,11 @@ def average_uncompressed(values: Leaves, wire: Wire) -> Leaves:
     """Averages leaves over the wire's mesh axis, keeping their dtypes."""
     # Unlike `pmean`, divide first, so that the sum cannot overflow.
     return list(wire.sum(map_leaves(lambda leaf: leaf * (1 / wire.size), values)))
+
+
+def skip_vectors(shape: Shape) -> str | None:
+    """A `skip_reason` for biases and norm scales, which are small and sensitive."""
+    return "vectors" if len(shape) < 2 else None
 
 
 def find_uncompressed(
@@ -86,48 +91,56 @@ def exempt_leaves(
     if not reasons or compressor.is_exact:
         return compressor
     uncompressed = frozenset(reasons)
-    compresses_any = len(uncompressed) < num_leaves
-    decay = compressor.dense_momentum
-
-    def init(values: Leaves) -> State:
-        compressed = omit_leaves(values, uncompressed)
-        state = compressor.init(compressed) if compresses_any else ()
-        if not decay:
-            return state
-        zeros = jax.tree.map(jnp.zeros_like, select_leaves(values, uncompressed))
-        return DenseMomentum(zeros, state)
+    if len(uncompressed) == num_leaves:
+        # Every leaf is exempt, so report the exchange as a plain all-reduce.
+        compressor = compressor._replace(
+            init=lambda values: (),
+            mean=lambda values, state, wire, pattern: (values, state),
+            equations=("{y} = mean of {x}",),
+            route="sum",
+            reason="nothing is compressed, so an all-reduce can sum the values",
+        )
 
     def mean(
         values: Leaves, state: State, wire: Wire, pattern: int
     ) -> tuple[Leaves, State]:
-        inner_state = state.inner_state if decay else state
         exact_means = average_uncompressed(select_leaves(values, uncompressed), wire)
-        lossy_means = [None] * num_leaves
-        if compresses_any:
-            lossy_means, inner_state = compressor.mean(
-                omit_leaves(values, uncompressed), inner_state, wire, pattern
-            )
-        if not decay:
-            return merge_leaves(lossy_means, exact_means), inner_state
+        lossy_means, state = compressor.mean(
+            omit_leaves(values, uncompressed), state, wire, pattern
+        )
+        return merge_leaves(lossy_means, exact_means), state
+
+    masked = compressor._replace(
+        init=lambda values: compressor.init(omit_leaves(values, uncompressed)),
+        mean=mean,
+        equations=(*compressor.equations, describe_uncompressed(reasons, num_leaves)),
+    )
+    if compressor.dense_momentum:
         # The optimizer has no momentum in this case, so the exempt leaves would
         # otherwise take smaller steps than the compressed ones.
-        momentum = jax.tree.map(lambda u, y: decay * u + y, state.momentum, exact_means)
-        return merge_leaves(lossy_means, momentum), DenseMomentum(momentum, inner_state)
+        return _add_dense_momentum(masked, uncompressed)
+    return masked
 
-    notes = [describe_uncompressed(reasons, num_leaves)]
-    if decay:
-        notes.append(f"there {{y}} <- u <- {decay:g} u + {{y}}")
-    wrapped = compressor._replace(
-        init=init, mean=mean, equations=(*compressor.equations, *notes)
-    )
-    if compresses_any:
-        return wrapped
-    # Every leaf is exempt, so report the exchange as a plain all-reduce.
-    return wrapped._replace(
-        equations=("{y} = mean of {x}", *notes),
-        route="sum",
-        reason="nothing is compressed, so an all-reduce can sum the values",
-    )
+
+def _add_dense_momentum(compressor: Compressor, indices: frozenset[int]) -> Compressor:
+    """Wraps a compressor so that the means at `indices` pass through momentum."""
+    decay = compressor.dense_momentum
+
+    def init(values: Leaves) -> DenseMomentum:
+        zeros = map_leaves(jnp.zeros_like, select_leaves(values, indices))
+        return DenseMomentum(zeros, compressor.init(values))
+
+    def mean(
+        values: Leaves, state: DenseMomentum, wire: Wire, pattern: int
+    ) -> tuple[Leaves, DenseMomentum]:
+        means, inner_state = compressor.mean(values, state.inner_state, wire, pattern)
+        momentum = map_leaves(
+            lambda u, y: decay * u + y, state.momentum, select_leaves(means, indices)
+        )
+        return merge_leaves(momentum, means), DenseMomentum(momentum, inner_state)
+
+    equations = (*compressor.equations, f"there {{y}} <- u <- {decay:g} u + {{y}}")
+    return compressor._replace(init=init, mean=mean, equations=equations)
 
 
 def describe_uncompressed(reasons: Mapping[int, str], num_leaves: int) -> str:

@@ -33,10 +33,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.exchange.centralization.parameter_server import (
-    sample_late_members,
-)
 from diamond.compiler.exchange.contract import Leaves, Rule
+from diamond.compiler.exchange.stragglers import sample_late_members
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.random_bits import Stream

@@ -7,10 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.exchange.centralization.parameter_server import (
-    sample_late_members,
-)
 from diamond.compiler.exchange.payloads.owners import send_to_owners
+from diamond.compiler.exchange.stragglers import sample_late_members
 from diamond.compiler.random_bits import Stream
 from diamond.dsl.vocabulary import (
     Asynchronous,

@@ -119,7 +119,7 @@ def test_what_cannot_overlap_has_no_twin() -> None:
         ),
         (
             StaleSynchronous(bound=2),
-            "w is drawn when the copy sends: uniform, mean 1, cut off at 2",
+            "w is drawn when the replica sends: uniform, mean 1, cut off at 2",
         ),
     ],
 )

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from diamond.compiler.exchange.payloads.integers import pack, unpack
+from diamond.compiler.exchange.payloads.integers import pack_bits, unpack_bits
 
 WIDTHS = st.sampled_from([1, 2, 4, 8])
 
@@ -18,10 +18,10 @@ def test_unpacking_undoes_packing(data, width, blocks, block) -> None:
     code = st.integers(0, 2**width - 1)
     row = st.lists(code, min_size=block, max_size=block)
     rows = data.draw(st.lists(row, min_size=blocks, max_size=blocks))
-    packed = jax.jit(pack, static_argnums=1)(np.array(rows, np.uint8), width)
+    packed = jax.jit(pack_bits, static_argnums=1)(np.array(rows, np.uint8), width)
     assert packed.shape == (blocks, -(-block * width // 8))
     assert packed.dtype == jnp.uint8
-    unpacked = jax.jit(unpack, static_argnums=(1, 2))(packed, width, block)
+    unpacked = jax.jit(unpack_bits, static_argnums=(1, 2))(packed, width, block)
     assert unpacked.tolist() == rows
 
 
@@ -31,12 +31,14 @@ def test_a_block_is_cut_in_runs_and_the_first_run_is_lowest(width) -> None:
     for place in range(share):
         codes = np.zeros((1, 2 * share), np.uint8)
         codes[0, 2 * place + 1] = 1
-        assert pack(jnp.asarray(codes), width).tolist() == [[0, 1 << width * place]]
+        assert pack_bits(jnp.asarray(codes), width).tolist() == [
+            [0, 1 << width * place]
+        ]
 
 
 def test_signs_take_an_eighth_and_nibbles_a_half_of_a_byte() -> None:
     def packed_size(block: int, width: int) -> int:
-        return pack(jnp.zeros((1, block), jnp.uint8), width).size
+        return pack_bits(jnp.zeros((1, block), jnp.uint8), width).size
 
     assert [packed_size(1024, width) for width in (1, 2, 4, 8)] == [128, 256, 512, 1024]
     assert [packed_size(3, width) for width in (1, 2, 4, 8)] == [1, 1, 2, 3]

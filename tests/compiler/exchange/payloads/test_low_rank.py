@@ -4,7 +4,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.exchange.payloads.per_tensor import (
+from diamond.compiler.exchange.payloads.low_rank import (
     gram_schmidt,
     matmul,
     sample_matrix,
