@@ -69,11 +69,11 @@ def push_version(params: Leaves, versions: Versions) -> Versions:
     clock = versions.clock
     if versions.past is None:
         return Versions(clock + 1, None)
-
-    def replace_oldest(leaf: jax.Array, past: jax.Array) -> jax.Array:
-        return jax.lax.dynamic_update_index_in_dim(past, leaf, clock % len(past), 0)
-
-    return Versions(clock + 1, jax.tree.map(replace_oldest, params, versions.past))
+    past = [
+        jax.lax.dynamic_update_index_in_dim(ring, leaf, clock % len(ring), 0)
+        for leaf, ring in zip(params, versions.past, strict=True)
+    ]
+    return Versions(clock + 1, past)
 
 
 def make_stale_rule(

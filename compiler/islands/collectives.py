@@ -59,22 +59,23 @@ def evaluate_collective(contributions: Sequence[Contribution]) -> list[Array]:
         ... )
         [array([2., 2.]), array([1., 1.])]
     """
-    first = contributions[0]
+    collective = contributions[0]
     operands = [contribution.operand for contribution in contributions]
-    match first.kind:
+    match collective.kind:
         case "all-reduce":
+            combine = np.maximum if collective.is_max else np.add
             # Reduce in rank order, not arrival order, so that replays are exact.
-            total = functools.reduce(np.maximum if first.is_max else np.add, operands)
-            return [total] * len(operands)
+            return [functools.reduce(combine, operands)] * len(operands)
         case "all-gather":
             return [np.stack(operands)] * len(operands)
         case "all-to-all":
             return [np.stack(rows) for rows in zip(*operands, strict=True)]
         case "reduce-scatter":
-            return list(sum(operands[1:], start=operands[0]))
-    assert first.kind == "collective-permute"
-    # As in `lax.ppermute`, a rank that is not the target of any pair receives zeros.
-    results = [np.zeros_like(operand) for operand in operands]
-    for source, target in first.pairs:
-        results[target] = operands[source]
-    return results
+            total = functools.reduce(np.add, operands)
+            return list(total)
+        case "collective-permute":
+            # As in `lax.ppermute`, a rank that is no pair's target receives zeros.
+            results = [np.zeros_like(operand) for operand in operands]
+            for source, target in collective.pairs:
+                results[target] = operands[source]
+            return results

@@ -5,7 +5,7 @@ index along that axis. An *island* is a member with a private mesh, in which tha
 has size 1. Its state is its slice of the global state, with the same structure and
 dims. Collectives over the outermost axis go through a callback (see `split_jaxpr`).
 
-Members can fail or be late, so a *group* of only m of the N members may synchronize.
+Members can fail or be late, so a *group* of only m of the N members may exchange.
 The group then takes the step of the same scheme, planned for m members.
 """
 
@@ -19,12 +19,13 @@ import jax
 import numpy as np
 
 from diamond.compiler.compat import make_mesh
-from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
+from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.islands.collectives import (
     Array,
     Contribution,
     evaluate_collective,
 )
+from diamond.compiler.islands.mixer_state import advance_round_counters, fold_residuals
 from diamond.compiler.islands.split_jaxpr import CommunicateFn
 from diamond.compiler.islands.step_halves import StepHalves
 from diamond.compiler.passes.trace_task import plan_scheme
@@ -45,14 +46,14 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import resize_members
 
 Batch = Mapping[str, Any]
-Group = tuple[int, ...]  # ranks that synchronize with each other, ascending
+Group = tuple[int, ...]  # ranks that take part in an exchange, ascending
 
 
 def uses_outermost_axis(plan: Plan, due: DueExchanges) -> bool:
     """Returns whether a step with `due` exchanges uses the outermost axis."""
     axis = plan.axes[0].name
     # Batch statistics and loss weights are reduced inside the gradient computation. If
-    # they use the axis, every step synchronizes.
+    # they use the axis, every step does.
     if any(axis in traffic.axes for traffic in plan.traffic):
         return True
     names = {e.name for e in plan.exchanges if e.agreement.axis == axis}
@@ -80,8 +81,9 @@ class PendingStep(NamedTuple):
 class _GroupStep(NamedTuple):
     """A step specialized to one group."""
 
+    plan: Plan
     halves: StepHalves
-    mixer_shapes: Any  # shapes and shardings of `State.mixers`, the codecs' state
+    mixer_shapes: Tree  # shapes and shardings of `State.mixers`, the codecs' state
 
 
 class Island:
@@ -124,13 +126,15 @@ class Island:
         self.program = Program(scheme, task, member_plan, mesh, executables)
         self._halves = StepHalves(plan, task, mesh)
         self._group_steps: dict[Group | int, _GroupStep] = {}
-        # A step that syncs although no exchange is due does so in its gradient half.
-        self._gradient_syncs = uses_outermost_axis(plan, due=frozenset())
+        # If a step uses the axis although no exchange is due, its gradient half does.
+        self._gradient_communicates = uses_outermost_axis(plan, due=frozenset())
         # If replicas are kept identical, dropout is keyed by the rank within the group.
         # So are the simulated delays of inner axes.
         uses_rank = task.variables is not None and not self._axis.is_loose
         self._gradient_needs_group = (
-            self._gradient_syncs or uses_rank or bool(self._halves.stale_exchanges)
+            self._gradient_communicates
+            or uses_rank
+            or bool(self._halves.stale_exchanges)
         )
 
     def begin_step(self, state: State, batch: Batch, rank: int) -> PendingStep:
@@ -143,21 +147,24 @@ class Island:
         """
         step = int(state.step)
         state = self._init_starting_exchanges(state, step)
-        return self._begin(state, batch, rank, find_due_exchanges(self._plan, step))
+        return self._start_gradients(
+            state, batch, rank, find_due_exchanges(self._plan, step)
+        )
 
     def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
         """Moves a late member's pending step to the `step` its group has reached."""
         state = pending.state
-        start = int(pending.state.step)
-        for skipped in range(start + 1, step + 1):
-            state = self._init_starting_exchanges(state, skipped)
+        old_step = int(state.step)
+        for skipped_step in range(old_step + 1, step + 1):
+            state = self._init_starting_exchanges(state, skipped_step)
         # Stochastic codecs derive their keys from a round counter. Count the skipped
         # exchanges too, because `randomk` must pick the same indices on all members.
         mixers = dict(state.mixers)
         for bound in self._halves.context.exchanges:
             exchange, key = bound.exchange, bound.mixer_key
-            if num_skipped := exchange.num_due(step) - exchange.num_due(start):
-                mixers[key] = _advance_round_counters(mixers[key], num_skipped)
+            num_skipped = exchange.num_due(step) - exchange.num_due(old_step)
+            if num_skipped:
+                mixers[key] = advance_round_counters(mixers[key], num_skipped)
         state = state._replace(step=np.asarray(step, np.int32), mixers=mixers)
         return pending._replace(state=state)
 
@@ -167,12 +174,12 @@ class Island:
         group: Group = (),
         communicate: CommunicateFn | None = None,
     ) -> tuple[State, Metrics]:
-        """Completes a step, synchronizing with `group` if the plan requires it.
+        """Completes a step, exchanging with `group` if the plan requires it.
 
         Args:
             pending: Result of `begin_step`. It stays valid if `communicate` raises, so
                 the step can be retried with another group.
-            group: Ranks that synchronize, including this member's.
+            group: Ranks that take part, including this member's.
             communicate: Performs the collectives over the outermost axis. Like `group`,
                 it is ignored in a purely local step.
 
@@ -180,12 +187,12 @@ class Island:
             The new state and the step's metrics, as from `Program.step`.
         """
         state = pending.state
-        step = int(pending.state.step)
+        step = int(state.step)
         if not uses_outermost_axis(self._plan, find_due_exchanges(self._plan, step)):
             group, communicate = self.full_group, None
         # Use the group's plan, since fewer members have a shorter gossip cycle.
-        due = find_due_exchanges(self._get_group_step(group).halves.context.plan, step)
-        arrays, metrics = self._finish(pending, due, group, communicate)
+        due = find_due_exchanges(self._get_group_step(group).plan, step)
+        arrays, metrics = self._run_remaining_halves(pending, due, group, communicate)
         average, averager = state.average, self.program.executables.average
         if averager is not None:
             average = averager.update(average, arrays.params, step + 1)
@@ -197,18 +204,21 @@ class Island:
         due_sets: dict[Hashable, Sequence[DueExchanges]] = {}
         for group in groups:
             loopback = partial(_loop_back, len(group))
-            plan = self._get_group_step(group).halves.context.plan
+            plan = self._get_group_step(group).plan
             # Finding the distinct steps scans the whole run. Groups can share the scan
             # unless their cycles of message patterns differ, as they may in gossip.
             cycles = tuple((e.name, e.cycle) for e in plan.exchanges)
             if cycles not in due_sets:
                 due_sets[cycles] = list_step_variants(plan)
             for due in due_sets[cycles]:
-                pending = self._begin(state, batch, group[0], due)
-                if uses_outermost_axis(self._plan, due):
-                    arrays, _ = self._finish(pending, due, group, loopback)
-                else:
-                    arrays, _ = self._finish(pending, due, self.full_group, None)
+                pending = self._start_gradients(state, batch, group[0], due)
+                is_local = not uses_outermost_axis(self._plan, due)
+                arrays, _ = self._run_remaining_halves(
+                    pending,
+                    due,
+                    group=self.full_group if is_local else group,
+                    communicate=None if is_local else loopback,
+                )
                 state = State(state.step, *arrays, state.average)
 
     def _init_starting_exchanges(self, state: State, step: int) -> State:
@@ -219,20 +229,19 @@ class Island:
         arrays = self.program.executables.start_agreements(state.arrays, starting)
         return State(state.step, *arrays, state.average)
 
-    def _begin(
+    def _start_gradients(
         self, state: State, batch: Batch, rank: int, due: DueExchanges
     ) -> PendingStep:
         """Runs the gradient half, unless it has to wait until the group is known."""
         batch = dict(self.program.shard(batch))
-        gradients = None
         # Too many steps in flight deadlock XLA on CPUs; see `Program`.
         jax.block_until_ready(state.params)
-        if not self._gradient_needs_group:
-            gradient_fn = self._halves.gradient_fn(due)
-            gradients = gradient_fn(rank, None, state.arrays, batch)
+        if self._gradient_needs_group:
+            return PendingStep(state, batch, rank, gradients=None)
+        gradients = self._halves.run_gradient_half(state.arrays, batch, due, rank)
         return PendingStep(state, batch, rank, gradients)
 
-    def _finish(
+    def _run_remaining_halves(
         self,
         pending: PendingStep,
         due: DueExchanges,
@@ -241,48 +250,51 @@ class Island:
     ) -> tuple[StateArrays, Metrics]:
         """Runs the gradient half if it is still outstanding, then the update half."""
         arrays = pending.state.arrays
-        halves, mixer_shapes = self._get_group_step(group)
-        index = group.index(pending.rank)  # the member's rank within the group
+        halves = self._get_group_step(group).halves
+        group_rank = group.index(pending.rank)
         if group != self.full_group:
-            arrays = self._fold_residuals(arrays, mixer_shapes, pending.rank, group)
+            arrays = self._fold_residuals(arrays, group, pending.rank, len(group))
 
-        def communicate_more(_: bool, parts: Sequence[Contribution]) -> Sequence[Array]:
-            """Communicates for the gradient half, which never sends the last batch."""
-            assert communicate is not None
-            return communicate(False, parts)
-
-        outputs = pending.gradients
-        if outputs is None:
-            callback = communicate_more if self._gradient_syncs else None
-            outputs = halves.gradient_fn(due)(index, callback, arrays, pending.batch)
-        metrics, gradients, variables = outputs
+        gradient_result = pending.gradients
+        if gradient_result is None:
+            callback = None
+            if communicate is not None and self._gradient_communicates:
+                callback = partial(_communicate_midstep, communicate)
+            gradient_result = halves.run_gradient_half(
+                arrays, pending.batch, due, group_rank, callback
+            )
+        metrics, gradients, variables = gradient_result
         arrays = arrays._replace(variables=variables)
-        arrays = halves.update_fn(due)(index, communicate, arrays, gradients)
+        arrays = halves.run_update_half(arrays, gradients, due, group_rank, communicate)
 
         # Between steps, the state always has the shapes of the full group.
         if group != self.full_group:
-            mixer_shapes = self._get_group_step(self.full_group).mixer_shapes
-            arrays = self._fold_residuals(arrays, mixer_shapes, index, group)
+            arrays = self._fold_residuals(
+                arrays, self.full_group, group_rank, len(group)
+            )
         return arrays, metrics
 
     def _get_group_step(self, group: Group) -> _GroupStep:
         """Returns the step specialized to `group`, planning it on first use."""
         if group == self.full_group:
-            return _GroupStep(self._halves, self.program.executables.arrays.mixers)
+            return _GroupStep(
+                self._plan, self._halves, self.program.executables.arrays.mixers
+            )
         program, exchanges = self.program, self._halves.context.exchanges
         # Groups of equal size share a step, unless the mean weights ranks unequally.
         key = group if any(bound.wire.weights for bound in exchanges) else len(group)
         if key not in self._group_steps:
             scheme = resize_members(program.scheme, len(group))
             task = program.task
-            if examples := task.site_examples:
-                task = task._replace(site_examples=tuple(examples[r] for r in group))
+            if task.site_examples:
+                examples = tuple(task.site_examples[rank] for rank in group)
+                task = task._replace(site_examples=examples)
             plan = plan_scheme(scheme, task, self._resize_batch(len(group)))
             halves = StepHalves(plan, task, program.mesh)
             shapes = lower(halves.context).shapes()
             specs = halves.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
-            self._group_steps[key] = _GroupStep(halves, mixers)
+            self._group_steps[key] = _GroupStep(plan, halves, mixers)
         return self._group_steps[key]
 
     def _resize_batch(self, num_members: int) -> BatchShapes:
@@ -296,59 +308,27 @@ class Island:
         }
 
     def _fold_residuals(
-        self, arrays: StateArrays, shapes: Any, chunk: int, group: Group
+        self, arrays: StateArrays, new_group: Group, chunk_index: int, group_size: int
     ) -> StateArrays:
-        """Adapts the error feedback state to a change of group size.
-
-        In a two-phase compressed mean, each member keeps a `worker` residual for the
-        vector it sends and a `server` residual for the chunk it averages. Chunk
-        boundaries depend on the group size, so the server residual is folded into the
-        worker residual, through which the next mean still compensates for it.
-
-        Args:
-            arrays: The member's state, before or after a step in an incomplete group.
-            shapes: Shapes and shardings that `arrays.mixers` should have afterwards.
-            chunk: Index of the chunk that the server residual currently belongs to.
-            group: The incomplete group.
-        """
-
-        def is_leaf(node: Any) -> bool:
-            return isinstance(node, FeedbackState)
-
-        def fold(state: Any, target: Any) -> Any:
-            if not is_leaf(state) or state.worker is None:
-                return state
-            # The vector is padded to whole chunks, so its length changes, too.
-            *device_dims, new_length = target.worker.shape
-            old_length = state.worker.shape[-1]
-            shape = (*device_dims, max(old_length, new_length))
-            worker = np.zeros(shape, target.worker.dtype)
-            worker[..., :old_length] = state.worker
-            if state.server is not None:
-                chunk_length = state.server.shape[-1]
-                span = slice(chunk * chunk_length, (chunk + 1) * chunk_length)
-                # The factor offsets the division in the mean over members.
-                worker[..., span] += len(group) * np.asarray(state.server)
-            server = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), target.server)
-            residuals = {"worker": worker[..., :new_length], "server": server}
-            return state._replace(**jax.device_put(residuals, target.worker.sharding))
-
-        mixers = dict(arrays.mixers)
-        for key, state in arrays.mixers.items():
-            if key.startswith(f"{self._axis.name}."):
-                mixers[key] = jax.tree.map(fold, state, shapes[key], is_leaf=is_leaf)
-        return arrays._replace(mixers=mixers)
+        """Gives the outermost axis' mixers the state shapes that `new_group` needs."""
+        shapes = self._get_group_step(new_group).mixer_shapes
+        mixers = {
+            key: fold_residuals(state, shapes[key], chunk_index, group_size)
+            for key, state in arrays.mixers.items()
+            if key.startswith(f"{self._axis.name}.")
+        }
+        return arrays._replace(mixers={**arrays.mixers, **mixers})
 
 
-def _advance_round_counters(state: Any, count: int) -> Any:
-    """Adds `count` to every `num_rounds` field in a pytree of codec state."""
-
-    def advance(path: jax.tree_util.KeyPath[Any], leaf: jax.Array) -> jax.Array:
-        return leaf + count if getattr(path[-1], "name", "") == "num_rounds" else leaf
-
-    return jax.tree.map_with_path(advance, state)
+def _communicate_midstep(
+    communicate: CommunicateFn, is_last: bool, contributions: Sequence[Contribution]
+) -> Sequence[Array]:
+    """Communicates for the gradient half, which never sends a step's last batch."""
+    return communicate(False, contributions)
 
 
-def _loop_back(size: int, is_last: bool, parts: Sequence[Contribution]) -> list[Array]:
-    """Evaluates collectives as if `size` members had all contributed `parts`."""
-    return [evaluate_collective([part] * size)[0] for part in parts]
+def _loop_back(
+    num_members: int, is_last: bool, contributions: Sequence[Contribution]
+) -> list[Array]:
+    """Evaluates collectives as if all members had made the same contributions."""
+    return [evaluate_collective([c] * num_members)[0] for c in contributions]

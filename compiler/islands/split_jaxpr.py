@@ -65,6 +65,14 @@ class Segment(NamedTuple):
     collectives: Sequence[JaxprEqn] = ()
 
 
+class _EquationGroups(NamedTuple):
+    """The equations of a jaxpr, keyed by the index of their segment."""
+
+    local_equations: dict[int, list[JaxprEqn]]
+    collectives: dict[int, list[JaxprEqn]]
+    rank_vars: list[Var]  # outputs of `axis_index` along the split axis
+
+
 class SplitJaxpr:
     """A per-device jaxpr that runs as a sequence of lazily compiled segments.
 
@@ -73,13 +81,13 @@ class SplitJaxpr:
         constants: Values of `body.constvars`.
         in_specs: One partition spec per input of `body`.
         out_specs: One partition spec per output of `body`.
-        axis: Name of the mesh axis whose collectives are moved to the host.
-        mesh: Device mesh of one member, in which `axis` has size 1.
-        num_donated: Number of leading inputs to donate. Ignored if `body` has
-            collectives over `axis`, so that a failed communication can be retried.
+        mesh: Device mesh of one member. Its outermost axis is the *split axis*, which
+            has size 1 and whose collectives are moved to the host.
+        num_donated: Number of leading inputs to donate. Ignored if `body` uses the
+            host, so that a failed communication can be retried.
 
     Raises:
-        ValueError: If a collective over `axis` is nested in a loop or a branch.
+        ValueError: If a collective over the split axis is nested in a loop or a branch.
     """
 
     def __init__(
@@ -89,37 +97,42 @@ class SplitJaxpr:
         *,
         in_specs: Sequence[PartitionSpec],
         out_specs: Sequence[PartitionSpec],
-        axis: str,
         mesh: Mesh,
         num_donated: int,
     ) -> None:
-        self._body, self._axis, self._mesh = body, axis, mesh
+        split_axis, *inner_axes = mesh.axis_names
+        self._body, self._mesh = body, mesh
         self._in_specs = dict(zip(body.invars, in_specs, strict=True))
         self._constants = dict(zip(body.constvars, constants, strict=True))
-        self._rank_vars: list[Var] = []  # outputs of `axis_index(axis)`
-        self._varying_axes = self._find_varying_axes()
-        local, collectives = self._group_by_depth()
+        self._varying_axes = _find_varying_axes(body, in_specs, inner_axes)
+        local_equations, collectives, self._rank_vars = _group_by_depth(
+            body, split_axis
+        )
 
-        final_equations = local[len(collectives)]
+        final_equations = local_equations[len(collectives)]
         inputs = _find_free_vars(final_equations, body.outvars)
-        donated: tuple[int, ...] = ()
+        donate_argnums: tuple[int, ...] = ()
         if not collectives:
             # Donation is positional, so the jaxpr's inputs must come first, in order.
             inputs = [*body.invars, *(v for v in inputs if v not in self._in_specs)]
-            donated = tuple(range(num_donated))
-        run = self._compile(final_equations, inputs, body.outvars, out_specs, donated)
-        self._segments = [Segment(run, inputs)]
+            donate_argnums = tuple(range(num_donated))
+        run = self._compile(
+            final_equations, inputs, body.outvars, out_specs, donate_argnums
+        )
+        self._final_segment = Segment(run, inputs)
 
         # Build backwards, so that each segment returns only values that are read later.
-        live = set(inputs)
+        self._segments: list[Segment] = []
+        live_vars = set(inputs)
         for depth in reversed(range(len(collectives))):
-            outputs = [v for eqn in local[depth] for v in eqn.outvars if v in live]
+            equations = local_equations[depth]
+            outputs = [v for v in _list_defined_vars(equations) if v in live_vars]
             operands = _find_free_vars(collectives[depth], ())
-            inputs = _find_free_vars(local[depth], operands)
-            run = self._compile(local[depth], inputs, [*outputs, *operands])
+            inputs = _find_free_vars(equations, operands)
+            run = self._compile(equations, inputs, [*outputs, *operands])
             segment = Segment(run, inputs, outputs, operands, collectives[depth])
             self._segments.insert(0, segment)
-            live.update(inputs)
+            live_vars.update(inputs)
 
     def __call__(
         self, arguments: Sequence[Any], rank: int, communicate: CommunicateFn | None
@@ -133,62 +146,48 @@ class SplitJaxpr:
         """
         env = self._constants | dict.fromkeys(self._rank_vars, np.int32(rank))
         env.update(zip(self._in_specs, arguments, strict=True))
-        *segments, final = self._segments
-        if communicate is not None and not segments:
+        if communicate is not None and not self._segments:
             # A group of one may have no collectives, but the coordinator still expects
             # a message from it.
             communicate(True, [])
-        for segment in segments:
+        for segment in self._segments:
             assert communicate is not None
-            outputs = segment.run(*(env[var] for var in segment.inputs))
-            num_live = len(segment.live_outputs)
-            env.update(zip(segment.live_outputs, outputs[:num_live], strict=True))
-            # Operands stay out of `env`: an input of the jaxpr can be an operand too,
-            # and later segments expect inputs without device dims.
-            operands = dict(zip(segment.operands, outputs[num_live:], strict=True))
-            transfers = [
-                (eqn, invar, outvar)
-                for eqn in segment.collectives
-                for invar, outvar in zip(
-                    _filter_vars(eqn.invars), eqn.outvars, strict=True
+            env |= self._run_segment(segment, env, communicate)
+        return self._final_segment.run(*(env[v] for v in self._final_segment.inputs))
+
+    def _run_segment(
+        self, segment: Segment, env: dict[Var, Any], communicate: CommunicateFn
+    ) -> dict[Var, Any]:
+        """Runs a segment and its collectives, and returns the values they define."""
+        outputs = segment.run(*(env[var] for var in segment.inputs))
+        num_live = len(segment.live_outputs)
+        values: dict[Var, Any] = dict(
+            zip(segment.live_outputs, outputs[:num_live], strict=True)
+        )
+        # Operands stay out of `values`: an input of the jaxpr can be an operand too,
+        # and later segments expect inputs without device dims.
+        host_arrays = map(np.asarray, outputs[num_live:])
+        operands = dict(zip(segment.operands, host_arrays, strict=True))
+        contributions = []
+        for equation in segment.collectives:
+            for var in _filter_vars(equation.invars):
+                num_dims = self._num_device_dims(var)
+                contributions.append(
+                    _to_contribution(equation, operands[var], num_dims)
                 )
-            ]
-            contributions = [
-                _to_contribution(eqn, np.asarray(operands[v]), self._num_device_dims(v))
-                for eqn, v, _ in transfers
-            ]
-            results = communicate(segment is segments[-1], contributions)
-            for (eqn, invar, outvar), result in zip(transfers, results, strict=True):
-                env[outvar] = _from_result(eqn, result, self._num_device_dims(invar))
-        return final.run(*(env[var] for var in final.inputs))
+
+        is_last = segment is self._segments[-1]
+        results = iter(communicate(is_last, contributions))
+        for equation in segment.collectives:
+            for invar, outvar in zip(
+                _filter_vars(equation.invars), equation.outvars, strict=True
+            ):
+                num_dims = self._num_device_dims(invar)
+                values[outvar] = _from_result(equation, next(results), num_dims)
+        return values
 
     def _num_device_dims(self, var: Var) -> int:
         return len(self._varying_axes[var])
-
-    def _group_by_depth(
-        self,
-    ) -> tuple[dict[int, list[JaxprEqn]], dict[int, list[JaxprEqn]]]:
-        """Returns the local equations and the collectives, both keyed by segment."""
-        local, collectives = defaultdict(list), defaultdict(list)
-        depths: dict[Any, int] = defaultdict(int)
-        for equation in self._body.eqns:
-            name = equation.primitive.name
-            depth = max((depths[v] for v in _filter_vars(equation.invars)), default=0)
-            if self._axis not in _find_axis_names(equation):
-                local[depth].append(equation)
-            elif name == "axis_index":
-                # The axis has size 1 on the member's mesh, so the compiled index would
-                # always be 0. `__call__` passes the real rank as an input instead.
-                self._rank_vars += equation.outvars
-            elif name in _COLLECTIVE_KINDS:
-                collectives[depth].append(equation)
-                depth += 1
-            else:
-                raise ValueError(
-                    f"collectives over `{self._axis}` are unsupported inside `{name}`"
-                )
-            depths |= dict.fromkeys(equation.outvars, depth)
-        return local, collectives
 
     def _compile(
         self,
@@ -196,7 +195,7 @@ class SplitJaxpr:
         inputs: Sequence[Var],
         outputs: Sequence[Any],
         out_specs: Sequence[PartitionSpec] | None = None,
-        donated: tuple[int, ...] = (),
+        donate_argnums: tuple[int, ...] = (),
     ) -> Callable[..., Sequence[Any]]:
         """Wraps `equations` in `shard_map` and `jit`.
 
@@ -230,30 +229,53 @@ class SplitJaxpr:
             check_vma=False,
         )
         options = get_compiler_options()
-        return jax.jit(mapped, donate_argnums=donated, compiler_options=options)
+        return jax.jit(mapped, donate_argnums=donate_argnums, compiler_options=options)
 
-    def _find_varying_axes(self) -> dict[Var, tuple[str, ...]]:
-        """Returns, for each variable, the inner mesh axes along which it may vary."""
-        inner_axes = [name for name in self._mesh.axis_names if name != self._axis]
-        varying: dict[Any, set[str]] = {var: set() for var in self._constants}
-        for var, spec in self._in_specs.items():
-            varying[var] = {name for entry in spec for name in _as_names(entry)}
-        for equation in self._body.eqns:
-            used_axes = _find_axis_names(equation)
-            axes = {
-                name for var in _filter_vars(equation.invars) for name in varying[var]
-            }
-            if equation.primitive.name in _REPLICATING_PRIMITIVES:
-                axes -= used_axes
-            else:
-                # Any other use of an axis, e.g. `axis_index` or a loop that contains a
-                # collective, is conservatively assumed to make the result vary.
-                axes |= used_axes
-            varying |= dict.fromkeys(equation.outvars, axes)
-        return {
-            var: tuple(name for name in inner_axes if name in axes)
-            for var, axes in varying.items()
-        }
+
+def _group_by_depth(body: Jaxpr, split_axis: str) -> _EquationGroups:
+    """Assigns each equation to the first segment in which its inputs are known."""
+    groups = _EquationGroups(defaultdict(list), defaultdict(list), [])
+    depths: dict[Var, int] = defaultdict(int)
+    for equation in body.eqns:
+        name = equation.primitive.name
+        depth = max((depths[v] for v in _filter_vars(equation.invars)), default=0)
+        if split_axis not in _find_axis_names(equation):
+            groups.local_equations[depth].append(equation)
+        elif name == "axis_index":
+            # The axis has size 1 on the member's mesh, so the compiled index would
+            # always be 0. `SplitJaxpr` passes the real rank as an input instead.
+            groups.rank_vars.extend(equation.outvars)
+        elif name in _COLLECTIVE_KINDS:
+            groups.collectives[depth].append(equation)
+            depth += 1
+        else:
+            raise ValueError(
+                f"collectives over `{split_axis}` are unsupported inside `{name}`"
+            )
+        depths |= dict.fromkeys(equation.outvars, depth)
+    return groups
+
+
+def _find_varying_axes(
+    body: Jaxpr, in_specs: Sequence[PartitionSpec], inner_axes: Sequence[str]
+) -> dict[Var, tuple[str, ...]]:
+    """Returns, for each variable, the inner mesh axes along which it may vary."""
+    varying: dict[Var, set[str]] = {var: set() for var in body.constvars}
+    for var, spec in zip(body.invars, in_specs, strict=True):
+        varying[var] = _flatten_axis_names(*spec)
+    for equation in body.eqns:
+        axes = {name for var in _filter_vars(equation.invars) for name in varying[var]}
+        if equation.primitive.name in _REPLICATING_PRIMITIVES:
+            axes -= _find_axis_names(equation)
+        else:
+            # Any other use of an axis, e.g. `axis_index` or a loop that contains a
+            # collective, is conservatively assumed to make the result vary.
+            axes |= _find_axis_names(equation)
+        varying |= dict.fromkeys(equation.outvars, axes)
+    return {
+        var: tuple(name for name in inner_axes if name in axes)
+        for var, axes in varying.items()
+    }
 
 
 def _to_contribution(
@@ -276,8 +298,9 @@ def _to_contribution(
         # The host expects one leading row per destination rank.
         operand = np.moveaxis(operand, dim, 0)
     pairs = tuple(params.get("perm", ()))
-    is_max = name == "pmax"
-    return Contribution(_COLLECTIVE_KINDS[name], operand, is_max, pairs)
+    return Contribution(
+        _COLLECTIVE_KINDS[name], operand, is_max=name == "pmax", pairs=pairs
+    )
 
 
 def _from_result(equation: JaxprEqn, array: Array, num_device_dims: int) -> Array:
@@ -294,9 +317,13 @@ def _from_result(equation: JaxprEqn, array: Array, num_device_dims: int) -> Arra
     return array
 
 
+def _list_defined_vars(equations: Sequence[JaxprEqn]) -> list[Var]:
+    return [var for equation in equations for var in equation.outvars]
+
+
 def _find_free_vars(equations: Sequence[JaxprEqn], results: Sequence[Any]) -> list[Var]:
     """Returns the variables read by `equations` or `results` but defined elsewhere."""
-    defined = {var for equation in equations for var in equation.outvars}
+    defined = set(_list_defined_vars(equations))
     atoms = [v for equation in equations for v in equation.invars] + list(results)
     return [v for v in dict.fromkeys(_filter_vars(atoms)) if v not in defined]
 
@@ -309,15 +336,14 @@ def _filter_vars(atoms: Sequence[Any]) -> Iterator[Var]:
 def _find_axis_names(equation: JaxprEqn) -> set[str]:
     """Returns the mesh axes used by an equation, including its nested jaxprs."""
     params = equation.params
-    names = {*_as_names(params.get("axes")), *_as_names(params.get("axis_name"))}
+    names = _flatten_axis_names(params.get("axes"), params.get("axis_name"))
     for jaxpr in iter_inner_jaxprs(equation):
         for inner_equation in jaxpr.eqns:
             names |= _find_axis_names(inner_equation)
     return names
 
 
-def _as_names(axes: Any) -> tuple[str, ...]:
-    """Normalizes None, an axis or a sequence of axes to a tuple of axis names."""
-    entries = axes if isinstance(axes, tuple | list) else (axes,)
+def _flatten_axis_names(*axes: object) -> set[str]:
+    """Collects names from arguments that are None, an axis or a sequence of axes."""
     # Reductions such as `reduce_sum` also have an `axes` parameter, holding integers.
-    return tuple(name for name in entries if isinstance(name, str))
+    return {name for name in jax.tree.leaves(axes) if isinstance(name, str)}

@@ -8,30 +8,32 @@ separate process. The gradient half dominates both run time and compile time, an
 depends on which other members are alive. When that group changes mid-step, only the
 update half has to be recompiled and rerun.
 
-An *exchange* is a scheduled synchronization of gradients or parameters over a mesh
+An *exchange* is a scheduled averaging of gradients or parameters over a mesh
 axis. Each half is specialized to the set of exchanges that are due in a step.
 """
 
 from collections.abc import Callable
-from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, get_compiler_options
+from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
+from diamond.compiler.step.clip_and_accumulate import GradientResult
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import make_partitioned_gradient
 from diamond.compiler.step.member_step import apply_gradients, compute_gradients
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task
 
+T = TypeVar("T")
 # Called as `half(rank, communicate, arrays, batch_or_gradients)` with global arrays.
 # See `SplitJaxpr.__call__` for the first two arguments.
-StepHalfFn = Callable[[int, CommunicateFn | None, StateArrays, Any], Any]
+StepHalfFn = Callable[[int, CommunicateFn | None, StateArrays, Tree], T]
 
 
 class StepHalves:
@@ -58,39 +60,61 @@ class StepHalves:
         # with one leading dim per mesh axis. An automatically partitioned loss yields
         # one gradient per replica instead.
         self._num_leading_dims = len(plan.axes)
-        self._gradient_specs: Any = PartitionSpec(*mesh.axis_names)
+        self._gradient_specs: Tree = PartitionSpec(*mesh.axis_names)
         if self.context.partition is not None:
             self._num_leading_dims = len(plan.replica_axes)
             self._gradient_specs = self.context.specs.per_replica
-        self._gradient_cache = cache(self._build_gradient_fn)
-        self._update_cache = cache(self._build_update_fn)
+        self._gradient_fns: dict[DueExchanges, StepHalfFn[GradientResult]] = {}
+        self._update_fns: dict[DueExchanges, StepHalfFn[StateArrays]] = {}
 
-    def gradient_fn(self, due: DueExchanges) -> StepHalfFn:
-        """Returns the gradient half for a step in which `due` exchanges happen."""
+    def run_gradient_half(
+        self,
+        arrays: StateArrays,
+        batch: Batch,
+        due: DueExchanges,
+        rank: int,
+        communicate: CommunicateFn | None = None,
+    ) -> GradientResult:
+        """Computes the gradients of a step in which `due` exchanges happen."""
         # Only stale exchanges affect the gradient, so the cache key omits all others.
-        stale = {(name, index) for name, index in due if name in self.stale_exchanges}
-        return self._gradient_cache(frozenset(stale))
+        due = frozenset(
+            (name, pattern) for name, pattern in due if name in self.stale_exchanges
+        )
+        if due not in self._gradient_fns:
+            self._gradient_fns[due] = self._build_gradient_fn(due, arrays, batch)
+        return self._gradient_fns[due](rank, communicate, arrays, batch)
 
-    def update_fn(self, due: DueExchanges) -> StepHalfFn:
-        """Returns the update half, which donates `arrays` unless it communicates."""
-        return self._update_cache(due)
+    def run_update_half(
+        self,
+        arrays: StateArrays,
+        gradients: Params,
+        due: DueExchanges,
+        rank: int,
+        communicate: CommunicateFn | None,
+    ) -> StateArrays:
+        """Applies the gradients. Donates `arrays` unless the step communicates."""
+        if due not in self._update_fns:
+            self._update_fns[due] = self._build_update_fn(due, arrays, gradients)
+        return self._update_fns[due](rank, communicate, arrays, gradients)
 
-    def _build_gradient_fn(self, due: DueExchanges) -> StepHalfFn:
+    def _build_gradient_fn(
+        self, due: DueExchanges, arrays: StateArrays, batch: Batch
+    ) -> StepHalfFn[Any]:
         context, specs = self.context, self.context.specs
-        active = context.select_due(due)
+        exchanges = context.select_due(due)
         if context.partition is not None:
             # An automatically partitioned loss has no explicit collectives to split at.
             gradient_fn = jax.jit(
-                make_partitioned_gradient(context, context.partition, active),
+                make_partitioned_gradient(context, context.partition, exchanges),
                 compiler_options=get_compiler_options(),
             )
             # The trailing None stands for the non-parameter variables.
             return lambda rank, communicate, *args: (*gradient_fn(*args), None)
 
-        def body(arrays: StateArrays, batch: Batch) -> Any:
-            local = context.drop_replica_dims(arrays)
+        def body(arrays: StateArrays, batch: Batch) -> Tree:
+            local_arrays = context.drop_replica_dims(arrays)
             losses, gradients, variables = compute_gradients(
-                local, batch, context.model, active
+                local_arrays, batch, context.model, exchanges
             )
             return (
                 add_dims(losses, len(specs.metrics)),
@@ -98,79 +122,80 @@ class StepHalves:
                 add_dims(variables, len(context.replica_dims.params)),
             )
 
+        in_specs = specs.state, specs.for_batch(batch)
         out_specs = specs.metrics, self._gradient_specs, specs.state.variables
-        return self._split(body, specs.for_batch, out_specs, donates=False)
+        return self._split_at_collectives(body, (arrays, batch), in_specs, out_specs)
 
-    def _build_update_fn(self, due: DueExchanges) -> StepHalfFn:
+    def _build_update_fn(
+        self, due: DueExchanges, arrays: StateArrays, gradients: Params
+    ) -> StepHalfFn[StateArrays]:
         context = self.context
-        active = self.context.select_due(due)
+        exchanges = context.select_due(due)
 
         def body(arrays: StateArrays, gradients: Params) -> StateArrays:
-            local = apply_gradients(
+            local_arrays = apply_gradients(
                 context.drop_replica_dims(arrays),
                 drop_dims(gradients, self._num_leading_dims),
                 context.task,
                 context.model,
-                active,
+                exchanges,
             )
-            return context.add_replica_dims(local)
+            return context.add_replica_dims(local_arrays)
 
-        in_specs, out_specs = self._gradient_specs, context.specs.state
-        return self._split(body, lambda _: in_specs, out_specs, donates=True)
+        return self._split_at_collectives(
+            body,
+            (arrays, gradients),
+            in_specs=(context.specs.state, self._gradient_specs),
+            out_specs=context.specs.state,
+            num_donated=len(jax.tree.leaves(arrays)),
+        )
 
-    def _abstract_shard(self, array: jax.Array, spec: PartitionSpec) -> Any:
+    def _to_shard_shape(
+        self, array: jax.Array, spec: PartitionSpec
+    ) -> jax.ShapeDtypeStruct:
         """Returns the shape and dtype of one device's shard of `array`."""
         shape = jax.NamedSharding(self._mesh, spec).shard_shape(array.shape)
         return jax.ShapeDtypeStruct(shape, array.dtype)
 
-    def _split(
+    def _split_at_collectives(
         self,
-        body: Callable[[StateArrays, Any], Any],
-        find_specs: Callable[[Any], Any],
-        out_specs: Any,
-        *,
-        donates: bool,
-    ) -> StepHalfFn:
-        """Wraps a per-device function in a `SplitJaxpr`, traced on the first call.
+        body: Callable[[StateArrays, Tree], T],
+        example_args: tuple[StateArrays, Tree],
+        in_specs: Tree,
+        out_specs: Tree,
+        num_donated: int = 0,
+    ) -> StepHalfFn[T]:
+        """Traces a per-device function and wraps it in a `SplitJaxpr`.
 
         Args:
             body: Per-device function of the state and one operand (batch or gradients).
-            find_specs: Maps the operand to its partition specs.
+            example_args: Global arrays, of which only the shapes and dtypes are used.
+            in_specs: Partition specs of the arguments, as a pytree prefix.
             out_specs: Partition specs of the outputs, as a pytree prefix.
-            donates: Whether to donate the state if `body` does not communicate.
+            num_donated: Number of leading leaves to donate unless `body` communicates.
         """
+        in_specs = jax.tree.broadcast(in_specs, example_args)
+        shard_shapes = jax.tree.map(self._to_shard_shape, example_args, in_specs)
+        # Trace with the plan's axis sizes. Under `shard_map` the outermost axis would
+        # have size 1, and means over it would be wrong.
         axis_env = [(axis.name, axis.size) for axis in self.context.plan.axes]
-        traced: tuple[SplitJaxpr, Any] | None = None
+        make_jaxpr = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
+        closed_jaxpr, out_shapes = make_jaxpr(*shard_shapes)
+        out_treedef = jax.tree.structure(out_shapes)
+        # Remove dead code, or unused collectives would still be sent.
+        used_outputs = [True] * len(closed_jaxpr.jaxpr.outvars)
+        jaxpr, _ = dce_jaxpr(closed_jaxpr.jaxpr, used_outputs, instantiate=True)
+        split_jaxpr = SplitJaxpr(
+            jaxpr,
+            closed_jaxpr.consts,
+            in_specs=jax.tree.leaves(in_specs),
+            out_specs=jax.tree.leaves(jax.tree.broadcast(out_specs, out_shapes)),
+            mesh=self._mesh,
+            num_donated=num_donated,
+        )
 
-        def trace(arrays: StateArrays, operand: Any) -> tuple[SplitJaxpr, Any]:
-            """Returns the split `body` and the tree structure of its outputs."""
-            args = (arrays, operand)
-            prefix = (self.context.specs.state, find_specs(operand))
-            in_specs = jax.tree.broadcast(prefix, args)
-            local_args = jax.tree.map(self._abstract_shard, args, in_specs)
-            # Trace with the plan's axis sizes. Under `shard_map` the outermost axis
-            # would have size 1, and means over it would be wrong.
-            make_jaxpr = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
-            closed, out_shapes = make_jaxpr(*local_args)
-            # Remove dead code, or unused collectives would still be sent.
-            used_outputs = [True] * len(closed.jaxpr.outvars)
-            split = SplitJaxpr(
-                dce_jaxpr(closed.jaxpr, used_outputs, instantiate=True)[0],
-                closed.consts,
-                in_specs=jax.tree.leaves(in_specs),
-                out_specs=jax.tree.leaves(jax.tree.broadcast(out_specs, out_shapes)),
-                axis=self._mesh.axis_names[0],
-                mesh=self._mesh,
-                num_donated=len(jax.tree.leaves(arrays)) if donates else 0,
-            )
-            return split, jax.tree.structure(out_shapes)
-
-        def run(rank: int, communicate: CommunicateFn | None, *args: Any) -> Any:
-            nonlocal traced
-            if traced is None:
-                traced = trace(*args)
-            split, out_treedef = traced
-            outputs = split(jax.tree.leaves(args), rank, communicate)
+        def run(rank: int, communicate: CommunicateFn | None, *args: Tree) -> Tree:
+            outputs = split_jaxpr(jax.tree.leaves(args), rank, communicate)
             return jax.tree.unflatten(out_treedef, outputs)
 
         return run

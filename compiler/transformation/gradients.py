@@ -14,13 +14,13 @@ simulated: devices still step in lockstep. Invalid option combinations raise a
 
 import optax
 
-from diamond.compiler.transformation.legal import check_all_reduce
 from diamond.compiler.transformation.transform import (
     StandaloneExchange,
     TransformationWithView,
 )
+from diamond.compiler.transformation.validation import check_all_reduce
 from diamond.dsl import vocabulary
-from diamond.dsl.vocabulary import scheme as families
+from diamond.dsl.vocabulary.scheme import Centralization, Compression
 
 _UNCOMPRESSED = vocabulary.NoCompression()
 _ALLREDUCE = vocabulary.AllReduce()
@@ -30,8 +30,8 @@ _DEFAULT_DELAYS = vocabulary.Delays()
 def synchronous(
     axis: str,
     *,
-    compression: families.Compression = _UNCOMPRESSED,
-    centralization: families.Centralization = _ALLREDUCE,
+    compression: Compression = _UNCOMPRESSED,
+    centralization: Centralization = _ALLREDUCE,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Averages gradients over a mesh axis at every update.
@@ -63,7 +63,7 @@ def pipelined(
     axis: str,
     *,
     delay: int = 1,
-    compression: families.Compression = _UNCOMPRESSED,
+    compression: Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Averages gradients and emits each mean `delay` updates later.
@@ -89,7 +89,7 @@ def stale_synchronous(
     *,
     bound: int = 3,
     delays: vocabulary.Delays = _DEFAULT_DELAYS,
-    compression: families.Compression = _UNCOMPRESSED,
+    compression: Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Averages gradients that arrive with a bounded random delay (SSP).
@@ -120,7 +120,7 @@ def asynchronous(
     compensation: str = "none",
     strength: float = 0.04,
     delays: vocabulary.Delays = _DEFAULT_DELAYS,
-    compression: families.Compression = _UNCOMPRESSED,
+    compression: Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> TransformationWithView:
     """Simulates asynchronous SGD by averaging gradients of stale parameters.
@@ -158,7 +158,7 @@ def hogwild(
     axis: str,
     *,
     max_staleness: int = 2,
-    compression: families.Compression = _UNCOMPRESSED,
+    compression: Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> TransformationWithView:
     """Simulates Hogwild, in which every parameter coordinate has a separate age.

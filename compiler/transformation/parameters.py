@@ -10,29 +10,28 @@ so they cannot be part of an `optax.chain`. Apply them after the optimizer, insi
 
 Replicas drift apart, so keep parameters and state sharded over the axis. If exchanges
 are nested, the outer one does not update the inner one's anchor (the parameters at its
-last sync). Use `diamond.compile` if that matters, as it does with lossy compression or
-outer momentum.
+last exchange). Use `diamond.compile` if that matters, as it does with lossy compression
+or outer momentum.
 """
 
-from collections.abc import Iterable
 from typing import Never
 
 import optax
 
-from diamond.compiler.transformation.legal import check_all_reduce
 from diamond.compiler.transformation.transform import StandaloneExchange
+from diamond.compiler.transformation.validation import check_all_reduce
 from diamond.dsl import vocabulary
-from diamond.dsl.vocabulary import scheme as families
+from diamond.dsl.vocabulary.scheme import Centralization, Compression
 
 # Options of `diamond.Local` that need a compiled program, with the reason for each.
-_NO_STREAMING = "all parameters are synchronized in a single update"
-_SCHEME_ONLY = {
+_NO_STREAMING = "all parameters are exchanged in a single update"
+_SCHEME_ONLY_OPTIONS = {
     "fragments": _NO_STREAMING,
     "delay": _NO_STREAMING,
     "merge": _NO_STREAMING,
     "progress": _NO_STREAMING,
     "state": "the optimizer's state is not accessible",
-    "correction": "the steps between synchronizations are not accessible",
+    "correction": "the steps between exchanges are not accessible",
 }
 _UNCOMPRESSED = vocabulary.NoCompression()
 _ALLREDUCE = vocabulary.AllReduce()
@@ -44,8 +43,8 @@ def local(
     *,
     every: int,
     outer: vocabulary.Outer = _AVERAGE,
-    compression: families.Compression = _UNCOMPRESSED,
-    centralization: families.Centralization = _ALLREDUCE,
+    compression: Compression = _UNCOMPRESSED,
+    centralization: Centralization = _ALLREDUCE,
     size: int | None = None,
     **unsupported: Never,
 ) -> optax.GradientTransformationExtraArgs:
@@ -53,9 +52,9 @@ def local(
 
     Args:
         axis: Name of a manual mesh axis.
-        every: Number of updates between synchronizations.
+        every: Number of updates between exchanges.
         outer: Outer optimizer, applied to the replicas' mean displacement since the
-            last synchronization. The default is plain averaging.
+            last exchange. The default is plain averaging.
         compression: Codec for the communicated values, such as `diamond.Int8()`.
         centralization: An `AllReduce` that selects the reduction algorithm.
         size: Size of the axis. Required only to call `init` outside `shard_map`.
@@ -64,7 +63,7 @@ def local(
             `diamond.compile`.
 
     Returns:
-        A transformation that leaves parameters unchanged between synchronizations.
+        A transformation that leaves parameters unchanged between exchanges.
 
     Raises:
         ValueError: If `centralization` is not an unweighted all-reduce, or the options
@@ -74,7 +73,8 @@ def local(
     Example:
         >>> exchange = local("site", every=50, outer=vocabulary.Nesterov(lr=0.7))
     """
-    _reject_options(unsupported)
+    if unsupported:
+        raise TypeError(_explain_unsupported_option(next(iter(unsupported))))
     check_all_reduce(centralization)
     rule = vocabulary.Local(every=every, outer=outer)
     return StandaloneExchange(axis, rule, compression, centralization, size).to_optax()
@@ -85,20 +85,20 @@ def elastic(
     *,
     every: int = 10,
     rho: float = 0.9,
-    compression: families.Compression = _UNCOMPRESSED,
+    compression: Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Periodically pulls the replicas and a shared center toward each other (EASGD).
+    """Periodically pulls the replicas and a shared centre toward each other (EASGD).
 
     Args:
         axis: Name of a manual mesh axis.
         every: Number of updates between pulls.
-        rho: Combined pull of all replicas on the center.
+        rho: Combined pull of all replicas on the centre.
         compression: Codec for the communicated values.
         size: Size of the axis. Required only to call `init` outside `shard_map`.
 
     Returns:
-        A transformation whose `state.rule.centre` holds the center as a list of leaves,
+        A transformation whose `state.rule.centre` holds the centre as a list of leaves,
         identical on all replicas.
 
     Example:
@@ -114,7 +114,7 @@ def gossip(
     every: int = 1,
     topology: str = "exponential",
     push_sum: bool = False,
-    compression: families.Compression = _UNCOMPRESSED,
+    compression: Compression = _UNCOMPRESSED,
     size: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Periodically averages each replica's parameters with its neighbors'.
@@ -142,13 +142,12 @@ def gossip(
     return StandaloneExchange(axis, rule, compression, centralization, size).to_optax()
 
 
-def _reject_options(names: Iterable[str]) -> None:
-    """Raises `TypeError` for the first name, with a hint if `diamond.Local` has it."""
-    for name in names:
-        if name not in _SCHEME_ONLY:
-            raise TypeError(f"`local` got an unexpected keyword argument `{name}`")
-        raise TypeError(
-            f"`{name}` needs a full scheme: in a standalone exchange "
-            f"{_SCHEME_ONLY[name]}; use `diamond.compile` with "
-            f"`diamond.Local(every=..., {name}=...)`"
-        )
+def _explain_unsupported_option(name: str) -> str:
+    """Returns the error for an option of `local`; a hint if `diamond.Local` has it."""
+    if name not in _SCHEME_ONLY_OPTIONS:
+        return f"`local` got an unexpected keyword argument `{name}`"
+    return (
+        f"`{name}` needs a full scheme: in a standalone exchange "
+        f"{_SCHEME_ONLY_OPTIONS[name]}; use `diamond.compile` with "
+        f"`diamond.Local(every=..., {name}=...)`"
+    )

@@ -19,7 +19,6 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from diamond.compiler.compat import get_varying_axes
 from diamond.compiler.exchange.contract import (
     ExchangeContext,
     Leaves,
@@ -31,11 +30,16 @@ from diamond.compiler.exchange.contract import (
 from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
-from diamond.compiler.transformation.legal import check_unscheduled, get_axis_size
+from diamond.compiler.transformation.validation import (
+    check_not_summed,
+    check_params,
+    check_unscheduled,
+    get_axis_size,
+)
 from diamond.dsl import vocabulary
 from diamond.dsl.legality import check_legality, check_tensors, raise_errors
-from diamond.dsl.vocabulary import scheme as families
 from diamond.dsl.vocabulary.constraints import find_name_violation
+from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
 
 
 class ExchangeState(NamedTuple):
@@ -43,7 +47,7 @@ class ExchangeState(NamedTuple):
 
     Attributes:
         updates: Number of `update` calls so far, `int32[]`.
-        rule: State of the rule, such as the parameters at the last synchronization.
+        rule: State of the rule, such as the parameters at the last exchange.
         mixer: State of the mixer, such as this device's error-feedback residuals.
     """
 
@@ -61,12 +65,17 @@ class TransformationWithView(optax.GradientTransformationExtraArgs):  # type: ig
 
     view: Callable[[Tree, ExchangeState], Tree]
 
-    def __new__(cls, init: Any, update: Any, view: Any) -> "TransformationWithView":
+    def __new__(
+        cls,
+        init: optax.TransformInitFn,
+        update: optax.TransformUpdateExtraArgsFn,
+        view: Callable[[Tree, ExchangeState], Tree],
+    ) -> "TransformationWithView":
         """Creates the usual `(init, update)` pair and attaches `view` to it."""
-        pair: TransformationWithView = super().__new__(cls, init, update)
+        transformation: TransformationWithView = super().__new__(cls, init, update)
         # `view` is not a third tuple field, since optax unpacks transformations in two.
-        pair.view = view
-        return pair
+        transformation.view = view
+        return transformation
 
 
 @dataclass(frozen=True)
@@ -91,9 +100,9 @@ class StandaloneExchange:
     """
 
     axis: str
-    consistency: families.Consistency
-    compression: families.Compression
-    centralization: families.Centralization
+    consistency: Consistency
+    compression: Compression
+    centralization: Centralization
     size: int | None
 
     def __post_init__(self) -> None:
@@ -118,7 +127,7 @@ class StandaloneExchange:
         return ExchangeState(jnp.int32(0), rule_state, mixer.init(leaves))
 
     def update(
-        self, values: Tree, state: ExchangeState, params: Tree = None, **extra: Any
+        self, values: Tree, state: ExchangeState, params: Tree = None, **extra_args: Any
     ) -> tuple[Tree, ExchangeState]:
         """Counts one update, and runs the exchange if it is due.
 
@@ -127,14 +136,14 @@ class StandaloneExchange:
             state: State from `init` or from the previous update.
             params: Current parameters. Required if the rule has a `view`, and must be
                 None if `values` are parameters.
-            extra: Ignored. Accepted for compatibility with `optax.chain`.
+            extra_args: Ignored. Accepted for compatibility with `optax.chain`.
 
         Returns:
             The exchanged values (unchanged if no exchange is due) and the new state.
         """
-        del extra
+        del extra_args
         rule, mixer = self._make_rule_and_mixer(values)
-        _check_params(rule, params)
+        check_params(rule, params)
         size = get_axis_size(self.axis)
         if self.size not in (None, size):
             raise ValueError(
@@ -143,7 +152,7 @@ class StandaloneExchange:
             )
         leaves, treedef = jax.tree.flatten(values)
         if rule.subject == "gradients":
-            _check_not_summed(leaves, self.axis)
+            check_not_summed(leaves, self.axis)
         param_leaves = leaves if params is None else jax.tree.leaves(params)
         state = state._replace(updates=state.updates + 1)
         leaves, state = _exchange_if_due(rule, mixer, leaves, param_leaves, state)
@@ -161,9 +170,10 @@ class StandaloneExchange:
         """Validates the options by the same rules as a one-axis `.diamond` file."""
         # JAX accepts axis names that the language does not, such as `data-parallel`.
         name = self.axis if find_name_violation(self.axis) is None else "axis"
-        options = self.centralization, self.consistency, self.compression
         axis = vocabulary.Axis(name, size)
-        replicas = vocabulary.Replicas(name, *options)
+        replicas = vocabulary.Replicas(
+            name, self.centralization, self.consistency, self.compression
+        )
         scheme = vocabulary.Scheme("exchange", mesh=(axis,), replicas=(replicas,))
         raise_errors(check_legality(scheme))
         return scheme
@@ -180,15 +190,17 @@ class StandaloneExchange:
         raise_errors(check_tensors(scheme, [tensor.path for tensor in tensors]))
 
         context = ExchangeContext(mesh_wire(self.axis, size), tensors)
-        exact = can_average_directly(self.compression, self.centralization)
+        is_exact = can_average_directly(self.compression, self.centralization)
         mixer = make_mixer(self.centralization, self.compression, context)
         if not isinstance(self.compression, vocabulary.NoCompression):
             # A codec's scales and residuals may underflow in a 16-bit dtype.
             mixer = _with_common_dtype(mixer, jnp.float32)
-        elif not (exact and isinstance(self.centralization, vocabulary.AllReduce)):
+        elif not (is_exact and isinstance(self.centralization, vocabulary.AllReduce)):
             # Only an exact all-reduce accepts leaves of different dtypes.
             mixer = _with_common_dtype(mixer)
-        rule = make_rule(self.consistency, self.centralization, context, is_exact=exact)
+        rule = make_rule(
+            self.consistency, self.centralization, context, is_exact=is_exact
+        )
         return rule, mixer
 
 
@@ -209,33 +221,6 @@ def _with_common_dtype(mixer: Mixer, *min_dtypes: jax.typing.DTypeLike) -> Mixer
     return mixer._replace(init=lambda values: mixer.init(promote(values)), mean=mean)
 
 
-def _check_params(rule: Rule, params: Tree) -> None:
-    """Rejects a `params` argument that the rule forbids, or needs but lacks."""
-    if rule.subject == "parameters" and params is not None:
-        raise ValueError(
-            "this exchange takes and returns parameters, so it cannot be used in "
-            "`optax.chain`: apply the updates, then call "
-            "`params, state = exchange.update(params, state)`"
-        )
-    if rule.view is not None and params is None:
-        raise ValueError(
-            "this exchange requires `params` to track past parameters: call "
-            "`gradients, state = exchange.update(gradients, state, params)`"
-        )
-
-
-def _check_not_summed(gradients: Leaves, axis: str) -> None:
-    """Rejects gradients that autodiff has already all-reduced under `check_vma`."""
-    # `axis_index` is typed as varying if and only if `check_vma` is enabled.
-    is_tracked = axis in get_varying_axes(jax.lax.axis_index(axis))
-    if is_tracked and not any(axis in get_varying_axes(leaf) for leaf in gradients):
-        raise ValueError(
-            f"`jax.grad` has already summed these gradients over `{axis}`, without "
-            "compression, because the parameters are replicated: pass "
-            "`check_vma=False` to `shard_map`"
-        )
-
-
 def _exchange_if_due(
     rule: Rule, mixer: Mixer, values: Leaves, params: Leaves, state: ExchangeState
 ) -> Any:
@@ -252,13 +237,10 @@ def _exchange_if_due(
     def exchange() -> Any:
         # A mixer may cycle through patterns, such as gossip partners. A pattern must be
         # static but the counter is traced, so each distinct pattern becomes a branch.
-        patterns = list(dict.fromkeys(mixer.cycle))
-        if len(patterns) == 1:
-            return run_pattern(patterns[0])
-        branches = [partial(run_pattern, pattern) for pattern in patterns]
-        branch_indices = jnp.array([patterns.index(p) for p in mixer.cycle])
-        round_index = state.updates // rule.every - 1
-        return jax.lax.switch(branch_indices[round_index % len(mixer.cycle)], branches)
+        branches = [partial(run_pattern, p) for p in range(max(mixer.cycle) + 1)]
+        exchange_index = state.updates // rule.every - 1
+        pattern = jnp.array(mixer.cycle)[exchange_index % len(mixer.cycle)]
+        return jax.lax.switch(pattern, branches)
 
     if rule.every == 1:
         return exchange()

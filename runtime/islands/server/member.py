@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import jax
 
 from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.server import WireFormat
+from diamond.compiler.islands.wire_format import WireFormat
 from diamond.compiler.step.state import State, drop_dims
 from diamond.runtime.islands.job import Job, read_loss
 from diamond.runtime.islands.messages import READY, Array, Message

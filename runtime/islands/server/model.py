@@ -10,7 +10,8 @@ from collections.abc import Sequence
 import jax
 import numpy as np
 
-from diamond.compiler.islands.server import Push, WireFormat, make_update
+from diamond.compiler.islands.server import Push, make_update
+from diamond.compiler.islands.wire_format import WireFormat
 from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State

@@ -9,7 +9,7 @@ import pytest
 from diamond.compiler.exchange import tables
 from diamond.compiler.islands.collectives import evaluate_collective
 from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.server import WireFormat
+from diamond.compiler.islands.wire_format import WireFormat
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Gossip,

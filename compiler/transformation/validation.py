@@ -8,17 +8,19 @@ reject options that need any of these, and diagnose misuse of `jax.shard_map`.
 
 import jax
 
+from diamond.compiler.compat import get_varying_axes
+from diamond.compiler.exchange.contract import Leaves, Rule, Tree
 from diamond.compiler.plan.agreements import expand_codec_phases
 from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
-from diamond.dsl.vocabulary import scheme as families
+from diamond.dsl.vocabulary.scheme import Centralization
 from diamond.dsl.vocabulary.tables import term_name
 
 _USE_SCHEME = "compile a scheme instead"
 _VARIES = "varies during training, which a standalone exchange does not support"
 
 
-def check_all_reduce(centralization: families.Centralization) -> None:
+def check_all_reduce(centralization: Centralization) -> None:
     """Checks that a topology gives every replica the unweighted mean.
 
     Raises:
@@ -34,7 +36,10 @@ def check_all_reduce(centralization: families.Centralization) -> None:
             "gossip mixes parameters and computes no global mean: use "
             "`exchange.gossip` after the optimizer"
         )
-    if getattr(centralization, "weights", "equal") != "equal":
+    if (
+        isinstance(centralization, vocabulary.AllReduce)
+        and centralization.weights != "equal"
+    ):
         raise ValueError(
             "`weights = examples` needs data with a `partition`, which a standalone "
             f"exchange cannot access: {_USE_SCHEME}"
@@ -71,6 +76,33 @@ def check_unscheduled(replicas: vocabulary.Replicas) -> None:
         option = "warmup" if isinstance(codec, vocabulary.Dgc) else "start"
         setting = f"`{term_name(codec)}({option} = {getattr(codec, option)})`"
         raise ValueError(f"{setting} {_VARIES}: {_USE_SCHEME}, or pass `{option}=0`")
+
+
+def check_params(rule: Rule, params: Tree) -> None:
+    """Rejects a `params` argument that the rule forbids, or needs but lacks."""
+    if rule.subject == "parameters" and params is not None:
+        raise ValueError(
+            "this exchange takes and returns parameters, so it cannot be used in "
+            "`optax.chain`: apply the updates, then call "
+            "`params, state = exchange.update(params, state)`"
+        )
+    if rule.view is not None and params is None:
+        raise ValueError(
+            "this exchange requires `params` to track past parameters: call "
+            "`gradients, state = exchange.update(gradients, state, params)`"
+        )
+
+
+def check_not_summed(gradients: Leaves, axis: str) -> None:
+    """Rejects gradients that autodiff has already all-reduced under `check_vma`."""
+    # `axis_index` is typed as varying if and only if `check_vma` is enabled.
+    is_tracked = axis in get_varying_axes(jax.lax.axis_index(axis))
+    if is_tracked and not any(axis in get_varying_axes(leaf) for leaf in gradients):
+        raise ValueError(
+            f"`jax.grad` has already summed these gradients over `{axis}`, without "
+            "compression, because the parameters are replicated: pass "
+            "`check_vma=False` to `shard_map`"
+        )
 
 
 def get_axis_size(axis: str) -> int:

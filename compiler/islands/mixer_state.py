@@ -1,0 +1,68 @@
+"""Adapts a member's compression state when it is late or its group changes size.
+
+With `--engine actors`, an exchange goes ahead with whichever members (model replicas)
+are on time. The state of a mixer, which computes the compressed mean, assumes a fixed
+group that takes part in every exchange. `Island` repairs it with these functions.
+"""
+
+import jax
+import numpy as np
+
+from diamond.compiler.exchange.contract import State
+from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
+
+_COUNTER_KEY = jax.tree_util.GetAttrKey("num_rounds")
+
+
+def advance_round_counters(state: State, num_skipped: int) -> State:
+    """Adds `num_skipped` to every `num_rounds` field of a mixer's state.
+
+    Example:
+        >>> advance_round_counters(FeedbackState(0.5, None, num_rounds=3), 2)
+        FeedbackState(worker=0.5, server=None, num_rounds=5)
+    """
+    return jax.tree.map_with_path(
+        lambda path, leaf: leaf + num_skipped if path[-1] == _COUNTER_KEY else leaf,
+        state,
+    )
+
+
+def fold_residuals(
+    state: State, new_shapes: State, chunk_index: int, group_size: int
+) -> State:
+    """Adapts the error feedback in a mixer's state to a change of group size.
+
+    In a two-phase compressed mean, each member keeps a `worker` residual for the vector
+    it sends and a `server` residual for the chunk it averages. Chunk boundaries depend
+    on the group size, so the server residual is folded into the worker residual,
+    through which the next mean still compensates for it.
+
+    Args:
+        state: The mixer's state, before or after a step in an incomplete group.
+        new_shapes: Shapes and shardings that the state should have afterwards.
+        chunk_index: The chunk that the server residual currently belongs to.
+        group_size: Number of members in the incomplete group.
+    """
+
+    def has_residuals(node: object) -> bool:
+        return isinstance(node, FeedbackState) and node.worker is not None
+
+    def fold(node: State, target: State) -> State:
+        if not has_residuals(node):
+            return node
+        # The vector is padded to whole chunks, so its length changes, too.
+        *device_dims, new_length = target.worker.shape
+        old_length = node.worker.shape[-1]
+        shape = (*device_dims, max(old_length, new_length))
+        worker = np.zeros(shape, target.worker.dtype)
+        worker[..., :old_length] = node.worker
+        if node.server is not None:
+            chunk_length = node.server.shape[-1]
+            chunk = slice(chunk_index * chunk_length, (chunk_index + 1) * chunk_length)
+            # The factor offsets the division in the mean over members.
+            worker[..., chunk] += group_size * np.asarray(node.server)
+        server = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), target.server)
+        residuals = {"worker": worker[..., :new_length], "server": server}
+        return node._replace(**jax.device_put(residuals, target.worker.sharding))
+
+    return jax.tree.map(fold, state, new_shapes, is_leaf=has_residuals)
