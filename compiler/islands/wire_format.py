@@ -13,17 +13,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.exchange.contract import Leaves, Payload, Tree
+from diamond.compiler.exchange.contract import Leaves, Payload, State, Tree
 from diamond.compiler.exchange.payloads.bucket import make_bucket, pack, unpack
 from diamond.compiler.exchange.payloads.compressed_mean import (
     encode_with_residual,
     find_block_counts,
     with_block_counts,
 )
-from diamond.compiler.exchange.payloads.uncompressed import (
-    merge_leaves,
-    select_leaves,
-)
+from diamond.compiler.exchange.payloads.uncompressed import merge_leaves, select_leaves
 from diamond.compiler.exchange.tables import CODECS, find_exempt_leaves, make_codec
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.islands.collectives import Array
@@ -83,11 +80,7 @@ class WireFormat:
         return np.zeros(self._bucket.size, self._shapes[0].dtype)
 
     def encode(
-        self,
-        gradients: Tree,
-        variables: Tree,
-        residual: jax.Array | None,
-        shard_id: int,
+        self, gradients: Tree, variables: Tree, residual: State, shard_id: int
     ) -> tuple[Leaves, jax.Array | None]:
         """Compresses a gradient plus its residual for sending.
 
@@ -115,7 +108,7 @@ class WireFormat:
         return gradients, list(arrays[num_encoded:])
 
     def _encode(
-        self, gradients: Leaves, residual: jax.Array | None, shard_id: int
+        self, gradients: Leaves, residual: State, shard_id: int
     ) -> tuple[tuple[Payload, Leaves], jax.Array | None]:
         """Returns `((compressed payload, uncompressed leaves), new residual)`."""
         payload = None
