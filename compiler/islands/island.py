@@ -38,8 +38,8 @@ from diamond.compiler.plan.plan import (
 )
 from diamond.compiler.program.executables import Executables, add_shardings
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.clip_and_accumulate import GradientResult
-from diamond.compiler.step.lower import lower
+from diamond.compiler.step.accumulation import GradientResult
+from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import BatchShapes, Metrics, Task
 from diamond.dsl.vocabulary import Scheme
@@ -291,7 +291,7 @@ class Island:
                 task = task._replace(site_examples=examples)
             plan = plan_scheme(scheme, task, self._resize_batch(len(group)))
             halves = StepHalves(plan, task, program.mesh)
-            shapes = lower(halves.context).shapes()
+            shapes = Lowering(halves.context).abstract_state()
             specs = halves.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
             self._group_steps[key] = _GroupStep(plan, halves, mixers)

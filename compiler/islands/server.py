@@ -22,7 +22,7 @@ from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.wire_format import WireFormat
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.step.clip_and_accumulate import with_clipping
+from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import (

@@ -83,7 +83,7 @@ class ExpertGroup(DeviceGroup):
         """All-reduces the gradient leaves for which `is_expert` is False."""
         leaves, treedef = jax.tree.flatten(gradients)
         pairs = zip(leaves, is_expert, strict=True)
-        leaves = [g if skip else self.sum(g) for g, skip in pairs]
+        leaves = [g if is_sharded else self.sum(g) for g, is_sharded in pairs]
         return jax.tree.unflatten(treedef, leaves)
 
 
@@ -141,24 +141,26 @@ def count_expert_slots(config: Expert, num_tokens: int) -> int:
     return min(num_tokens, math.ceil(total_slots / config.experts))
 
 
-def assign_to_experts(choices: jax.Array, experts: int, capacity: int) -> ExpertSlots:
+def assign_to_experts(
+    choices: jax.Array, num_experts: int, capacity: int
+) -> ExpertSlots:
     """Assigns expert slots to routing choices, first come first served.
 
     Args:
         choices: Expert indices selected by each token, `int32[T, k]`.
-        experts: Number of experts, E.
+        num_experts: Number of experts, E.
         capacity: Slots per expert, C. Further choices of a full expert are dropped.
 
     Example:
         >>> slots = assign_to_experts(
-        ...     jnp.array([[0], [1], [0], [0]]), experts=2, capacity=2
+        ...     jnp.array([[0], [1], [0], [0]]), num_experts=2, capacity=2
         ... )
         >>> slots.slot_of_choice.ravel().tolist(), slots.choice_in_slot.tolist()
         ([0, 2, 1, 4], [0, 2, 1, 4])
     """
     expert_ids = choices.reshape(-1)
-    num_slots = experts * capacity
-    one_hot = jax.nn.one_hot(expert_ids, experts, dtype=jnp.int32)
+    num_slots = num_experts * capacity
+    one_hot = jax.nn.one_hot(expert_ids, num_experts, dtype=jnp.int32)
     # The exclusive cumsum counts the earlier choices of the same expert.
     offset = jnp.sum((jnp.cumsum(one_hot, axis=0) - one_hot) * one_hot, axis=1)
     slots = jnp.where(offset < capacity, expert_ids * capacity + offset, num_slots)

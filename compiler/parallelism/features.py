@@ -32,25 +32,12 @@ from collections.abc import Mapping, Sequence
 import jax
 
 from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan.axes import find_strategy_axis
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.finding import format_near_multiples
 
 FEATURES_DIM = "features"  # Logical name of the first layer's input dim.
 INPUTS_KEY = "x"  # Batch entry that built-in models read their inputs from.
-
-
-def find_features_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
-    """Returns the `features` mesh axis, or None if it is absent or has size 1.
-
-    Example:
-        >>> party = MeshAxis("party", 2, strategy=vocabulary.Features())
-        >>> find_features_axis([MeshAxis("site", 4), party]).name
-        'party'
-    """
-    for axis in axes:
-        if isinstance(axis.strategy, vocabulary.Features) and axis.size > 1:
-            return axis
-    return None
 
 
 def shard_columns(
@@ -67,7 +54,7 @@ def shard_columns(
         ValueError: If examples are scalars, or the number of columns is not divisible
             by the axis size.
     """
-    axis = find_features_axis(axes)
+    axis = find_strategy_axis(axes, vocabulary.Features)
     shapes = dict(batch_shapes)
     if axis is None or INPUTS_KEY not in shapes:
         return shapes

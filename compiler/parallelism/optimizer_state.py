@@ -19,7 +19,7 @@ def map_param_trees(
     fn: Callable[[Tree], Tree],
     state: Tree,
     params: Tree,
-    other_fn: Callable[[Any], Any] = lambda array: array,
+    non_param_fn: Callable[[Any], Any] = lambda array: array,
 ) -> Tree:
     """Applies `fn` to each subtree of `state` that is structured like `params`.
 
@@ -28,7 +28,7 @@ def map_param_trees(
             `optax.MaskedNode` in place of masked parameters.
         state: An optax optimizer state.
         params: Pytree with the parameters' structure. Must not be a single array.
-        other_fn: Applied to each leaf outside the matching subtrees.
+        non_param_fn: Applied to each leaf outside the matching subtrees.
 
     Example:
         >>> params = {"w": 1.0, "b": 2.0}
@@ -41,19 +41,19 @@ def map_param_trees(
         return _matches_structure(node, params)
 
     return jax.tree.map(
-        lambda node: fn(node) if is_param_tree(node) else other_fn(node),
+        lambda node: fn(node) if is_param_tree(node) else non_param_fn(node),
         state,
         is_leaf=is_param_tree,
     )
 
 
-def label_param_arrays(state: Tree, labels: Tree, other: Any) -> Tree:
+def label_param_arrays(state: Tree, labels: Tree, default: Any) -> Tree:
     """Replaces each array in an optimizer state with its parameter's label.
 
     Args:
         state: An optax optimizer state. Masked nodes are preserved.
         labels: Pytree with the parameters' structure and one label per leaf.
-        other: Label for arrays that belong to no parameter, such as step counts.
+        default: Label for arrays that belong to no parameter, such as step counts.
 
     Example:
         >>> state = optax.adam(0.1).init({"w": 1.0, "b": 2.0})
@@ -69,7 +69,7 @@ def label_param_arrays(state: Tree, labels: Tree, other: Any) -> Tree:
             is_leaf=_is_masked,
         )
 
-    return map_param_trees(label_subtree, state, labels, lambda _: other)
+    return map_param_trees(label_subtree, state, labels, lambda _: default)
 
 
 def _matches_structure(node: Tree, params: Tree) -> bool:

@@ -67,21 +67,14 @@ from diamond.compiler.parallelism.stages.stage import (
 )
 from diamond.compiler.parallelism.stages.ticks import TickRange, split_ticks
 from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan.axes import find_strategy_axis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 
 
-def find_pipeline_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
-    """Returns the `pipeline` mesh axis, or None if it is absent or has size 1."""
-    for axis in axes:
-        if isinstance(axis.strategy, vocabulary.Pipeline) and axis.size > 1:
-            return axis
-    return None
-
-
 def count_microbatches(axes: Sequence[MeshAxis]) -> int:
     """Returns the number of pipeline microbatches, or 1 without a pipeline."""
-    axis = find_pipeline_axis(axes)
+    axis = find_strategy_axis(axes, vocabulary.Pipeline)
     if axis is None:
         return 1
     assert isinstance(axis.strategy, vocabulary.Pipeline)
@@ -108,9 +101,11 @@ def pipeline_value_and_grad(
     table = make_table(axis.strategy, axis.size)
     slots = assign_slots(table)
 
-    def step(params: Any, variables: Any, batch: Any) -> tuple[jax.Array, Any, Any]:
+    def value_and_grad(
+        params: Any, variables: Any, batch: Any
+    ) -> tuple[jax.Array, Any, Any]:
         """Runs this device's stage through all ticks of the schedule."""
-        if variables is not None and table.is_split:
+        if variables is not None and table.splits_backward:
             raise ValueError(
                 f"`schedule = zero_bubble` over `{axis.name}` cannot be combined "
                 "with dropout or batch statistics: use `one_f_one_b`"
@@ -118,12 +113,12 @@ def pipeline_value_and_grad(
         blocks = params[BLOCKS]
         ends = _select_ends(params)
         microbatches = {
-            name: array.reshape(table.microbatches, -1, *array.shape[1:])
+            name: array.reshape(table.num_microbatches, -1, *array.shape[1:])
             for name, array in batch.items()
         }
         local_vars = _select_local_variables(group, variables, blocks)
         stage = Stage(table, parts, grad_scale, ends, blocks, microbatches, local_vars)
-        if table.is_split:
+        if table.splits_backward:
             x = stage.activation_shape()
             split = split_backward(stage.apply_stateless_chunk, blocks, x)
             stage = stage._replace(split_backward=split)
@@ -131,30 +126,32 @@ def pipeline_value_and_grad(
         # Warmup, steady state and cooldown are separate scans, since the first and the
         # last communicate in one direction only.
         carry = stage.init_carry(slots)
-        for phase in split_ticks(slots):
-            run_tick = functools.partial(_run_tick, group, stage, phase)
-            carry, _ = jax.lax.scan(run_tick, carry, phase.rows)
+        for ticks in split_ticks(slots):
+            run_tick = functools.partial(_run_tick, group, stage, ticks)
+            carry, _ = jax.lax.scan(run_tick, carry, ticks.rows)
 
         loss, end_grads = group.sum((carry.sums.loss, carry.sums.end_grads))
         if variables is not None:
             variables = _merge_variables(group, variables, local_vars, carry.variables)
         return loss, {**end_grads, BLOCKS: carry.sums.block_grads}, variables
 
-    return step
+    return value_and_grad
 
 
 def _run_tick(
-    group: DeviceGroup, stage: Stage, phase: TickRange, carry: StageCarry, row: Any
+    group: DeviceGroup, stage: Stage, ticks: TickRange, carry: StageCarry, row: Any
 ) -> tuple[StageCarry, None]:
     """Runs this stage's entry in a schedule row, then communicates the results."""
     rank = group.rank
     tick = StageTick(*(field[rank] for field in row))
-    carry, outbox = jax.lax.switch(tick.kind, stage.make_branches(phase), carry, tick)
+    carry, outbox = jax.lax.switch(
+        tick.kind_index, stage.make_branches(ticks), carry, tick
+    )
 
     def transfer(x: jax.Array, offset: int, buffer: jax.Array, slot: int) -> Any:
         """Sends `x` to stage `rank + offset`, and stores any arrival in `slot`."""
         # With interleaved chunks, the last stage feeds the first.
-        received = group.shift(x, offset, wrap=stage.table.chunks > 1)
+        received = group.shift(x, offset, wrap=stage.table.num_chunks > 1)
         return jax.lax.cond(
             slot == UNUSED, lambda: buffer, lambda: write_slot(buffer, received, slot)
         )
@@ -162,10 +159,10 @@ def _run_tick(
     # The permutes must be outside the switch: a permute waits for the devices of all
     # stages, and these take different branches.
     inputs, gradients = carry.buffers.inputs, carry.buffers.gradients
-    if phase.sends_forward:
-        inputs = transfer(outbox.activation, 1, inputs, tick.arriving_input)
-    if phase.sends_backward:
-        gradients = transfer(outbox.gradient, -1, gradients, tick.arriving_gradient)
+    if ticks.sends_forward:
+        inputs = transfer(outbox.activation, 1, inputs, tick.recv_input_slot)
+    if ticks.sends_backward:
+        gradients = transfer(outbox.gradient, -1, gradients, tick.recv_gradient_slot)
     buffers = carry.buffers._replace(inputs=inputs, gradients=gradients)
     return carry._replace(buffers=buffers), None
 
@@ -206,9 +203,11 @@ def _merge_variables(
             delta = jax.lax.dynamic_update_slice_in_dim(zeros, delta, start, 0)
         return full + group.sum(delta)
 
-    def to_dict(local: StageVariables) -> Any:
+    def join_variables(stage_vars: StageVariables) -> Any:
         if BLOCKS not in variables:
-            return local.ends
-        return {**local.ends, BLOCKS: local.blocks}
+            return stage_vars.ends
+        return {**stage_vars.ends, BLOCKS: stage_vars.blocks}
 
-    return jax.tree.map(add_updates, variables, to_dict(before), to_dict(after))
+    return jax.tree.map(
+        add_updates, variables, join_variables(before), join_variables(after)
+    )

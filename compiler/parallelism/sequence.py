@@ -59,10 +59,10 @@ class SequenceGroup(DeviceGroup):
         """Slices `[tokens, ...]` down to this device's `[tokens / N, ...]`."""
         rank = self.rank
         num_chunks = count_token_chunks(self.size, self.method)
-        length = len(rows) // num_chunks
+        chunk_size = len(rows) // num_chunks
 
         def take_chunk(index: jax.Array) -> jax.Array:
-            return jax.lax.dynamic_slice_in_dim(rows, index * length, length)
+            return jax.lax.dynamic_slice_in_dim(rows, index * chunk_size, chunk_size)
 
         if self.method == "all_to_all":
             return take_chunk(rank)

@@ -38,17 +38,23 @@ def shard_tensors(
     """
     axis_sizes = {axis.name: axis.size for axis in axes}
     # ZeRO goes last because it subdivides the shards of the other strategies.
-    ordered = sorted(axes, key=lambda axis: isinstance(axis.strategy, vocabulary.Zero))
-    sharded = []
-    for tensor in tensors:
-        for axis in ordered:
-            dim = _select_dim(tensor, axis, axis_sizes)
-            if dim is not None:
-                cuts = _list_axes_per_dim(tensor)
-                cuts[dim] = (*cuts[dim], axis.name)
-                tensor = replace(tensor, cuts=tuple(cuts))
-        sharded.append(tensor)
-    return tuple(sharded)
+    zero_last = sorted(
+        axes, key=lambda axis: isinstance(axis.strategy, vocabulary.Zero)
+    )
+    for axis in zero_last:
+        tensors = [_shard_tensor(tensor, axis, axis_sizes) for tensor in tensors]
+    return tuple(tensors)
+
+
+def _shard_tensor(
+    tensor: TensorSpec, axis: MeshAxis, axis_sizes: Mapping[str, int]
+) -> TensorSpec:
+    dim = _select_dim(tensor, axis, axis_sizes)
+    if dim is None:
+        return tensor
+    cuts = _list_axes_per_dim(tensor)
+    cuts[dim] = (*cuts[dim], axis.name)
+    return replace(tensor, cuts=tuple(cuts))
 
 
 def _list_axes_per_dim(tensor: TensorSpec) -> list[tuple[str, ...]]:
@@ -91,8 +97,8 @@ def drop_gathered_axes(tensor: TensorSpec, axes: Sequence[MeshAxis]) -> TensorSp
     ZeRO stages 1 and 2 update a shard and then all-gather it, so their axes are removed
     from `cuts`.
     """
-    gathered = {axis.name for axis in axes if is_gathered_after_update(axis)}
-    cuts = tuple(tuple(a for a in names if a not in gathered) for names in tensor.cuts)
+    zero_axes = {axis.name for axis in axes if is_gathered_after_update(axis)}
+    cuts = tuple(tuple(a for a in names if a not in zero_axes) for names in tensor.cuts)
     return replace(tensor, cuts=cuts if any(cuts) else ())
 
 

@@ -31,12 +31,12 @@ arXiv 1909.08053, 2019.
 from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS
 
 
-def count_shards(name: str, size: int, num_devices: int) -> int:
+def count_shards(dim_name: str, dim_size: int, num_devices: int) -> int:
     """Returns how many shards tensor parallelism splits a parameter dim into.
 
     Args:
-        name: Logical name of the dim. Only names in `SHARDED_DIMS` are split.
-        size: Global size of the dim.
+        dim_name: Logical name of the dim. Only names in `SHARDED_DIMS` are split.
+        dim_size: Global size of the dim.
         num_devices: Size of the tensor axis.
 
     Returns:
@@ -48,5 +48,5 @@ def count_shards(name: str, size: int, num_devices: int) -> int:
         >>> count_shards("mlp", 6, 4), count_shards("embed", 8, 4)
         (1, 1)
     """
-    is_sharded = name in SHARDED_DIMS and size % num_devices == 0
+    is_sharded = dim_name in SHARDED_DIMS and dim_size % num_devices == 0
     return num_devices if is_sharded else 1

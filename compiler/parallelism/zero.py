@@ -103,8 +103,10 @@ class ZeroGroup(DeviceGroup):
         def take_shard(x: jax.Array, dim: int | None) -> jax.Array:
             if dim is None:
                 return x
-            length = x.shape[dim] // self.size
-            return jax.lax.dynamic_slice_in_dim(x, self.rank * length, length, dim)
+            shard_size = x.shape[dim] // self.size
+            return jax.lax.dynamic_slice_in_dim(
+                x, self.rank * shard_size, shard_size, dim
+            )
 
         leaves, treedef = jax.tree.flatten(params)
         pairs = zip(leaves, self.dims, strict=True)
@@ -185,7 +187,7 @@ class ZeroGroup(DeviceGroup):
         # Gathering the packed shards gives one row per device, `[N, values]`.
         rows = self._gather(jnp.concatenate([shard.reshape(-1) for shard in shards]))
         stacks = _unpack(rows, [shard.shape for shard in shards])
-        return [_merge_dim(x, dim) for x, dim in zip(stacks, dims, strict=True)]
+        return [_merge_shards(x, dim) for x, dim in zip(stacks, dims, strict=True)]
 
     def _gather_bucket_bf16(self, shards: Leaves, dims: Sequence[int]) -> Leaves:
         def forward(shards: Leaves) -> Leaves:
@@ -203,7 +205,8 @@ class ZeroGroup(DeviceGroup):
         if len(leaves) == 1:
             return [self._scatter(leaves[0], scatter_dimension=dims[0], tiled=True)]
         # Row j of the `[N, values]` operand packs all shards that device j owns.
-        stacks = [split_dim(x, d, self.size) for x, d in zip(leaves, dims, strict=True)]
+        pairs = zip(leaves, dims, strict=True)
+        stacks = [stack_shards(x, dim, self.size) for x, dim in pairs]
         rows = jnp.concatenate([x.reshape(self.size, -1) for x in stacks], axis=1)
         return list(_unpack(self._scatter(rows), [x.shape[1:] for x in stacks]))
 
@@ -217,18 +220,14 @@ class ZeroGroup(DeviceGroup):
             return jax.lax.psum_scatter(x, self.axis, **kwargs)
 
 
-def make_zero_group(axis: MeshAxis, tensors: Sequence[TensorSpec]) -> ZeroGroup | None:
+def make_zero_group(axis: MeshAxis, tensors: Sequence[TensorSpec]) -> ZeroGroup:
     """Groups the parameters sharded over a ZeRO axis into buckets.
 
     Args:
-        axis: Any mesh axis.
+        axis: Mesh axis with the `zero` strategy.
         tensors: Parameter specs in leaf order, as returned by `shard_tensors`.
-
-    Returns:
-        The group, or None if the axis does not use ZeRO or has size 1.
     """
-    if not isinstance(axis.strategy, vocabulary.Zero) or axis.size == 1:
-        return None
+    assert isinstance(axis.strategy, vocabulary.Zero)
     dims: list[int | None] = []
     buckets: dict[tuple[str, str, bool], list[int]] = {}
     for index, tensor in enumerate(tensors):
@@ -249,19 +248,19 @@ def make_zero_group(axis: MeshAxis, tensors: Sequence[TensorSpec]) -> ZeroGroup 
     )
 
 
-def split_dim(x: jax.Array, dim: int, num_shards: int) -> jax.Array:
+def stack_shards(x: jax.Array, dim: int, num_shards: int) -> jax.Array:
     """Splits `x` along `dim` and stacks the shards on a new leading dim.
 
     Example:
-        >>> split_dim(jnp.zeros((2, 6)), dim=1, num_shards=3).shape
+        >>> stack_shards(jnp.zeros((2, 6)), dim=1, num_shards=3).shape
         (3, 2, 2)
     """
     x = x.reshape(*x.shape[:dim], num_shards, -1, *x.shape[dim + 1 :])
     return jnp.moveaxis(x, dim, 0)
 
 
-def _merge_dim(shards: jax.Array, dim: int) -> jax.Array:
-    """Inverts `split_dim`."""
+def _merge_shards(shards: jax.Array, dim: int) -> jax.Array:
+    """Inverts `stack_shards`."""
     x = jnp.moveaxis(shards, 0, dim)
     return x.reshape(*x.shape[:dim], -1, *x.shape[dim + 2 :])
 

@@ -36,7 +36,7 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 )
 from diamond.compiler.exchange.tables import make_codec
 from diamond.compiler.exchange.wire import Wire, mesh_wire
-from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group, split_dim
+from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group, stack_shards
 from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
 from diamond.compiler.plan.scopes import name_strategy_scope
 from diamond.dsl import vocabulary
@@ -48,13 +48,13 @@ class ZeroCodecState(NamedTuple):
     """Per-device compression state.
 
     Attributes:
-        worker: Error-feedback residual of each bucket, as a flat vector with N padded
-            shards. The entries are None without error feedback.
+        residuals: Error-feedback residual of each bucket, as a flat vector with N
+            padded shards. The entries are None without error feedback.
         num_rounds: Step counter that seeds stochastic rounding, `uint32[]`. None for
             deterministic codecs.
     """
 
-    worker: tuple[jax.Array | None, ...]
+    residuals: tuple[jax.Array | None, ...]
     num_rounds: jax.Array | None
 
 
@@ -76,7 +76,7 @@ class CompressedReduceScatter(NamedTuple):
     """A reduce-scatter that compresses gradients on the wire.
 
     Attributes:
-        key: Key of the `ZeroCodecState` within the training state.
+        state_key: Key of the `ZeroCodecState` within the training state.
         zero: The ZeRO group, with its buckets restricted to uncompressed tensors.
         codec: Encoder and decoder for blocks of values.
         wire: Collectives over the ZeRO axis.
@@ -85,7 +85,7 @@ class CompressedReduceScatter(NamedTuple):
             compressing it.
     """
 
-    key: str
+    state_key: str
     zero: ZeroGroup
     codec: Codec
     wire: Wire
@@ -120,16 +120,14 @@ class CompressedReduceScatter(NamedTuple):
             scaled[index] = gradients[index] * (1 / self.wire.size)
         shards: Leaves = self.zero.reduce_scatter(scaled)
         residuals = []
-        for bucket_index, (bucket, residual) in enumerate(
-            zip(self.buckets, state.worker, strict=True)
-        ):
+        for bucket_index, bucket in enumerate(self.buckets):
             # Offset by N per bucket, so that each (bucket, rank) gets different noise.
             rng = make_rounding_key(
                 state.num_rounds, self.wire, bucket_index * self.wire.size
             )
             with jax.named_scope(self.zero.scope):
                 local_shards, residual = self._average_bucket(
-                    gradients, bucket, residual, rng
+                    gradients, bucket, state.residuals[bucket_index], rng
                 )
             residuals.append(residual)
             for index, shard in zip(bucket.indices, local_shards, strict=True):
@@ -146,12 +144,12 @@ class CompressedReduceScatter(NamedTuple):
         rng: jax.Array,
     ) -> tuple[Leaves, jax.Array | None]:
         """Returns this device's shards of a bucket, and the new residual."""
-        pieces = [
-            split_dim(gradients[index], dim, self.wire.size)
+        stacks = [
+            stack_shards(gradients[index], dim, self.wire.size)
             for index, dim in zip(bucket.indices, bucket.dims, strict=True)
         ]
         # One row per owner, padded to a block boundary so no block spans two owners.
-        rows = jax.vmap(lambda piece: pack(piece, bucket.layout))(pieces)
+        rows = jax.vmap(lambda shards: pack(shards, bucket.layout))(stacks)
         counts = find_block_counts(self.codec, bucket.layout)
         if counts is not None:
             counts = jnp.tile(counts, self.wire.size)
@@ -204,16 +202,46 @@ def make_compressed_reduce_scatter(
         >>> [bucket.indices for bucket in compressed.buckets], compressed.uncompressed
         ([(0,)], {1: 'with pieces smaller than a block of 4'})
     """
-    axis = next((axis for axis in axes if is_compressed_zero(axis)), None)
+    axis = next(filter(is_compressed_zero, axes), None)
     if axis is None:
         return None
     zero = make_zero_group(axis, tensors)
-    assert zero is not None
     assert isinstance(axis.strategy, vocabulary.Zero)
     codec = make_codec(axis.strategy.compression)
     excluded = getattr(axis.strategy.compression, "exclude", ())
     axis_sizes = {a.name: a.size for a in axes}
     shards = [to_local_tensor(tensor, axis_sizes) for tensor in tensors]
+    uncompressed = _select_uncompressed(shards, zero, codec, excluded)
+
+    # Split each ZeRO bucket into a compressed and an uncompressed part.
+    buckets, uncompressed_buckets = [], []
+    for bucket in zero.buckets:
+        uncompressed_indices = tuple(index for index in bucket if index in uncompressed)
+        if uncompressed_indices:
+            uncompressed_buckets.append(uncompressed_indices)
+        indices = tuple(index for index in bucket if index not in uncompressed)
+        if indices:
+            shapes = tuple(shards[index].shape for index in indices)
+            layout = make_bucket(shapes, block=codec.block)
+            buckets.append(TensorBucket(indices, zero.get_dims(indices), layout))
+    replica_axes = tuple((a.name, a.size) for a in axes if a.holds_replicas)
+    return CompressedReduceScatter(
+        state_key=name_strategy_scope(axis),
+        zero=replace(zero, buckets=tuple(uncompressed_buckets)),
+        codec=codec,
+        wire=mesh_wire(axis.name, axis.size, replica_axes, seed=seed),
+        buckets=tuple(buckets),
+        uncompressed=uncompressed,
+    )
+
+
+def _select_uncompressed(
+    shards: Sequence[TensorSpec],
+    zero: ZeroGroup,
+    codec: Codec,
+    excluded: tuple[str, ...],
+) -> dict[int, str]:
+    """Maps the leaf index of each shard that is sent uncompressed to the reason."""
 
     def skip_reason(shape: tuple[int, ...]) -> str | None:
         """Returns the reason not to compress a shard, or None to compress it."""
@@ -226,31 +254,11 @@ def make_compressed_reduce_scatter(
     shard_codec = codec._replace(skip_reason=skip_reason)
     uncompressed = find_uncompressed(shards, shard_codec, excluded)
     uncompressed |= {i: "replicated" for i, dim in enumerate(zero.dims) if dim is None}
-    for index, tensor in enumerate(tensors):
+    for index, shard in enumerate(shards):
         # XLA eliminates an unused gradient, but a residual would keep it alive.
-        if not tensor.needs_gradient:
+        if not shard.needs_gradient:
             uncompressed[index] = _NO_GRADIENT
-
-    # Split each ZeRO bucket into a compressed and an uncompressed part.
-    buckets, plain_buckets = [], []
-    for bucket in zero.buckets:
-        plain = tuple(index for index in bucket if index in uncompressed)
-        if plain:
-            plain_buckets.append(plain)
-        indices = tuple(index for index in bucket if index not in uncompressed)
-        if indices:
-            shapes = tuple(shards[index].shape for index in indices)
-            layout = make_bucket(shapes, block=codec.block)
-            buckets.append(TensorBucket(indices, zero.get_dims(indices), layout))
-    replica_axes = tuple((a.name, a.size) for a in axes if a.holds_replicas)
-    return CompressedReduceScatter(
-        key=name_strategy_scope(axis),
-        zero=replace(zero, buckets=tuple(plain_buckets)),
-        codec=codec,
-        wire=mesh_wire(axis.name, axis.size, replica_axes, seed=seed),
-        buckets=tuple(buckets),
-        uncompressed=uncompressed,
-    )
+    return uncompressed
 
 
 def is_compressed_zero(axis: MeshAxis) -> bool:

@@ -29,7 +29,7 @@ from diamond.compiler.plan import (
     to_local_tensor,
 )
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
-from diamond.compiler.step.clip_and_accumulate import (
+from diamond.compiler.step.clipping import (
     clip_by_global_norm,
     find_param_sharding_axes,
 )
@@ -110,9 +110,7 @@ def count_collectives(
 
     def step(params: Any, variables: Any, batch: Any) -> Any:
         """Runs the parts of a training step that communicate within a replica."""
-        loss, gradients, variables = model.value_and_grad(
-            params, variables, None, batch
-        )
+        loss, gradients, variables = model.value_and_grad(params, variables, batch)
         gradients, residuals = model.reduce_compressed(
             gradients, model.init_residuals(params)
         )

@@ -73,7 +73,7 @@ def _count_model_state(plan: Plan) -> Iterator[MemoryItem]:
     if reduce_scatter is not None:
         residuals = jax.eval_shape(lambda: reduce_scatter.init(dtype))
         if num_bytes := count_bytes(residuals):
-            name = f"{reduce_scatter.key}: state of compression"
+            name = f"{reduce_scatter.state_key}: state of compression"
             yield MemoryItem(name, num_bytes)
 
     if plan.average_decay is not None:

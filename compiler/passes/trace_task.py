@@ -31,7 +31,7 @@ from diamond.compiler.passes.find_frozen import mark_frozen
 from diamond.compiler.passes.run_passes import run_passes
 from diamond.compiler.plan import MeshAxis, Plan, TensorSpec, to_local_tensor
 from diamond.compiler.plan.agreements import merge_schedules
-from diamond.compiler.step.clip_and_accumulate import with_clipping
+from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.task import BatchShapes, Task

@@ -13,11 +13,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.parallelism.features import find_features_axis
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
 from diamond.compiler.plan import Exchange, MeshAxis, Plan, Subject
+from diamond.compiler.plan.axes import find_strategy_axis
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.dsl import vocabulary
 from diamond.dsl.syntax.printer import format_term
@@ -120,7 +120,7 @@ def _describe_batch_shard(plan: Plan) -> str:
     num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     if num_token_shards > 1:
         text += f", 1/{num_token_shards} of the tokens of each"
-    features_axis = find_features_axis(plan.axes)
+    features_axis = find_strategy_axis(plan.axes, vocabulary.Features)
     if features_axis:
         text += f", 1/{features_axis.size} of the columns of each"
     num_microbatches = plan.accumulate * count_microbatches(plan.axes)

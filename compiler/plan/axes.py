@@ -7,7 +7,7 @@ devices of the inner axes at that index.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from diamond.dsl import vocabulary
@@ -64,6 +64,22 @@ class MeshAxis:
     def splits_tokens(self) -> bool:
         """Whether the members along the axis get different tokens of each example."""
         return isinstance(self.strategy, vocabulary.Sequence)
+
+
+def find_strategy_axis(
+    axes: Sequence[MeshAxis], strategy: type[vocabulary.Strategy]
+) -> MeshAxis | None:
+    """Returns the mesh axis of a strategy, or None if it is absent or has size 1.
+
+    Example:
+        >>> host = MeshAxis("host", 2, strategy=vocabulary.Zero())
+        >>> find_strategy_axis([MeshAxis("site", 4), host], vocabulary.Zero).name
+        'host'
+    """
+    for axis in axes:
+        if isinstance(axis.strategy, strategy) and axis.size > 1:
+            return axis
+    return None
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,16 @@ def check_batch(batch: Mapping[str, Any], shapes: BatchShapes, rows: slice) -> N
             )
 
 
+def count_examples(data: Mapping[str, Any]) -> int:
+    """Returns the length of the arrays, or raises `ValueError` if it is 0 or varies."""
+    sizes = {name: len(array) for name, array in data.items()}
+    if len(set(sizes.values())) != 1 or 0 in sizes.values():
+        raise ValueError(
+            f"all arrays need the same number of examples, at least one: {sizes}"
+        )
+    return max(sizes.values())
+
+
 def put_batch(
     batch: Mapping[str, Any], shapes: BatchShapes, shardings: Mapping[str, Sharding]
 ) -> dict[str, jax.Array]:
@@ -69,15 +79,17 @@ def put_batch(
     return arrays
 
 
-def pad_examples(array: Any, size: int) -> np.ndarray:
-    """Pads the leading dim to `size` by repeating the last example.
+def pad_examples(array: Any, num_examples: int) -> np.ndarray:
+    """Pads the leading dim to `num_examples` by repeating the last example.
 
     Example:
         >>> pad_examples([1, 2], 4).tolist()
         [1, 2, 2, 2]
     """
     array = np.asarray(array)
-    return np.concatenate([array, np.repeat(array[-1:], size - len(array), axis=0)])
+    return np.concatenate(
+        [array, np.repeat(array[-1:], num_examples - len(array), axis=0)]
+    )
 
 
 def find_local_rows(shape: tuple[int, ...], sharding: Sharding) -> slice:

@@ -1,6 +1,6 @@
 """The compiler's entry point, which turns a scheme and a task into a `Program`.
 
-A scheme is the user's declaration of the mesh and of how replicas synchronize. A task
+A scheme is the user's declaration of the mesh and of the exchanges over it. A task
 supplies the model, loss and optimizer as pure functions. `diamond.compile` and the
 command line call `build_program`, which derives the plan (the intermediate
 representation) and assigns devices. XLA compilation is deferred until first use.

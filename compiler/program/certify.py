@@ -8,6 +8,7 @@ individual messages, because XLA may merge collectives. A successful check retur
 `Certificate`.
 """
 
+import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 
 from jax.stages import Compiled
 
-from diamond.compiler.plan import ITEM_BYTES, Message, Plan
+from diamond.compiler.plan import ITEM_BYTES, Message, Pairs, Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.hlo import (
     PARTIAL_AXIS,
@@ -102,22 +103,13 @@ class _Channel(NamedTuple):
     kind: str
     dtype: str
 
-    def make_row(self, elements: int, is_counted: bool = True) -> CertificateRow:
-        num_bytes = elements * ITEM_BYTES[self.dtype]
-        return CertificateRow(*self, elements, num_bytes, is_counted)
-
 
 class _Transfer(NamedTuple):
-    """A planned or compiled message, sent `times` times per step."""
+    """The elements that a planned or compiled message contributes to one step."""
 
-    exchange: str
-    axis: str
-    message: Message
-    times: Fraction = Fraction(1)
-
-    @property
-    def channel(self) -> _Channel:
-        return _Channel(self.exchange, self.axis, self.message.kind, self.message.dtype)
+    channel: _Channel
+    pairs: Pairs
+    num_elements: Fraction
 
 
 def certify(
@@ -136,37 +128,51 @@ def certify(
     """
     cyclic_exchanges = {e.name for e in plan.exchanges if len(set(e.cycle)) > 1}
     totals: dict[_Channel, int] = {}
-    partitioner_totals: Counter[tuple[_Channel, bool]] = Counter()
-    for due, pieces in programs.items():
+    max_counted: Counter[_Channel] = Counter()
+    max_uncounted: Counter[_Channel] = Counter()
+    for due, step_executables in programs.items():
         patterns = dict(due)
-        checked, unchecked = _read_step(plan, pieces)
+        explicit, inserted = _read_step(plan, step_executables)
+        counted = [c for c in inserted if c.is_counted]
+        uncounted = [_assume_one_run(c) for c in inserted if not c.is_counted]
         # The union of two counters takes the maximum of each entry.
-        partitioner_totals |= _count_partitioner_elements(unchecked)
+        max_counted |= _count_by_channel(_iter_compiled(counted))
+        max_uncounted |= _count_by_channel(_iter_compiled(uncounted))
         planned = list(_iter_planned(plan, patterns))
-        _compare(planned, checked)
-        for channel, elements in _count_by_channel(planned).items():
+        _check_channels(planned, explicit)
+        _check_routes(planned, explicit)
+        for channel, num_elements in _count_by_channel(planned).items():
             name = channel.exchange
             if name in cyclic_exchanges:
                 name += f", pattern {patterns[name]}"
-            totals[channel._replace(exchange=name)] = elements
+            totals[channel._replace(exchange=name)] = num_elements
 
     # Steps may share executables, which are counted once.
-    executables = {id(p): p for pieces in programs.values() for p in pieces}
-    analyses: list[Any] = [e.memory_analysis() for e in executables.values()]
-    temporary_bytes = None
-    if analyses and all(analysis is not None for analysis in analyses):
-        temporary_bytes = max(int(a.temp_size_in_bytes) for a in analyses)
-    reached = frozenset(entry for due in programs for entry in due)
+    executables = set(itertools.chain(*programs.values()))
+    reached = frozenset(itertools.chain(*programs))
     return Certificate(
         programs=len(executables),
-        rows=tuple(channel.make_row(elements) for channel, elements in totals.items()),
-        temporary_bytes=temporary_bytes,
+        rows=_make_rows(totals),
+        temporary_bytes=_find_max_temporary_bytes(executables),
         left_out=tuple(_describe_unreached(plan, reached)),
-        chosen=tuple(
-            channel.make_row(elements, is_counted)
-            for (channel, is_counted), elements in partitioner_totals.items()
-        ),
+        chosen=_make_rows(max_counted) + _make_rows(max_uncounted, is_counted=False),
     )
+
+
+def _make_rows(
+    totals: Mapping[_Channel, int], is_counted: bool = True
+) -> tuple[CertificateRow, ...]:
+    return tuple(
+        CertificateRow(*channel, count, count * ITEM_BYTES[channel.dtype], is_counted)
+        for channel, count in totals.items()
+    )
+
+
+def _find_max_temporary_bytes(executables: Iterable[Compiled]) -> int | None:
+    analyses: list[Any] = [executable.memory_analysis() for executable in executables]
+    if any(analysis is None for analysis in analyses):
+        return None
+    return max((int(a.temp_size_in_bytes) for a in analyses), default=None)
 
 
 def _read_step(
@@ -183,31 +189,35 @@ def _read_step(
         for collective in read_collectives(hlo_text, axis_sizes):
             if UNPARSED_GROUPS in collective.anomalies:
                 raise CertificateError(
-                    f"exchange `{collective.exchange or 'no exchange'}`: cannot parse "
+                    f"exchange `{collective.scope or 'no exchange'}`: cannot parse "
                     f"the replica groups of\n{collective.line}"
                 )
-            if (collective.exchange, collective.spanned_axes) in exempt:
+            if (collective.scope, collective.spanned_axes) in exempt:
                 inserted.append(collective)
             else:
                 explicit.append(collective)
     return explicit, inserted
 
 
-def _compare(planned: Sequence[_Transfer], collectives: Sequence[Collective]) -> None:
-    """Raises `CertificateError` at the first difference within one step."""
-    compiled = list(_iter_compiled(collectives))
-    expected, actual = _count_by_channel(planned), _count_by_channel(compiled)
+def _check_channels(planned: list[_Transfer], collectives: list[Collective]) -> None:
+    """Raises `CertificateError` at the first total that differs within one step."""
+    expected = _count_by_channel(planned)
+    actual = _count_by_channel(_iter_compiled(collectives))
     for key in sorted(expected | actual):
         if expected[key] != actual[key]:
             name, axis, kind, dtype = key
-            lines = [c.line for c in collectives if name in _count_executions(c)]
+            lines = [c.line for c in collectives if name in _count_runs(c)]
             raise CertificateError(
                 f"exchange `{name}`: the plan sends {expected[key]} elements of "
                 f"{dtype} by {kind} over {axis}, the compiled program {actual[key]}\n"
                 + "\n".join(lines)
             )
-    # Equal totals would not reveal a permute that sends to the wrong neighbor.
-    expected, actual = _count_by_route(planned), _count_by_route(compiled)
+
+
+def _check_routes(planned: list[_Transfer], collectives: list[Collective]) -> None:
+    """Detects permutes to the wrong neighbor, which equal totals would not reveal."""
+    expected = _count_by_route(planned)
+    actual = _count_by_route(_iter_compiled(collectives))
     for key in sorted(expected | actual):
         if expected[key] != actual[key]:
             name, dtype, pairs = key
@@ -223,74 +233,65 @@ def _iter_planned(plan: Plan, patterns: Mapping[str, int]) -> Iterator[_Transfer
     for traffic in plan.traffic:
         # Pipeline stages do different work, so their traffic is compared separately.
         names = [f"{traffic.name} at stage {stage}" for stage in traffic.stages]
-        if not traffic.stages:
-            names = [traffic.name]
-        for name in names:
-            yield from (_Transfer(name, traffic.axis, m) for m in traffic.messages)
+        for name in names or [traffic.name]:
+            yield from (_make_transfer(name, traffic.axis, m) for m in traffic.messages)
     for exchange, messages in plan.messages_at(patterns):
         for message in messages:
             axis = message.axis or exchange.agreement.axis
-            yield _Transfer(exchange.name, axis, message)
+            yield _make_transfer(exchange.name, axis, message)
 
 
 def _iter_compiled(collectives: Iterable[Collective]) -> Iterator[_Transfer]:
     for collective in collectives:
-        for name, times in _count_executions(collective).items():
+        axis = " x ".join(collective.axes)
+        for name, num_runs in _count_runs(collective).items():
             for message in collective.messages:
-                yield _Transfer(name, " x ".join(collective.axes), message, times)
+                yield _make_transfer(name, axis, message, num_runs)
 
 
-def _count_executions(collective: Collective) -> dict[str, Fraction]:
+def _make_transfer(
+    name: str, axis: str, message: Message, num_runs: Fraction = Fraction(1)
+) -> _Transfer:
+    channel = _Channel(name, axis, message.kind, message.dtype)
+    return _Transfer(channel, message.pairs, message.elements * num_runs)
+
+
+def _count_runs(collective: Collective) -> dict[str, Fraction]:
     """Returns the executions per step, keyed by the names `_iter_planned` uses."""
-    name = collective.exchange or "no exchange"
+    name = collective.scope or "no exchange"
     if not collective.stage_fractions:
-        return {name: Fraction(collective.times)}
+        return {name: Fraction(collective.num_runs)}
     return {
-        f"{name} at stage {stage}": collective.times * fraction
+        f"{name} at stage {stage}": collective.num_runs * fraction
         for stage, fraction in enumerate(collective.stage_fractions)
     }
 
 
-def _count_by_channel(transfers: Iterable[_Transfer]) -> Counter[Any]:
-    """Totals the elements by `_Channel`."""
-    return _sum_elements((transfer.channel, transfer) for transfer in transfers)
+def _count_by_channel(transfers: Iterable[_Transfer]) -> Counter[_Channel]:
+    return _sum_by_key((t.channel, t.num_elements) for t in transfers)
 
 
-def _count_by_route(transfers: Iterable[_Transfer]) -> Counter[Any]:
+def _count_by_route(transfers: Iterable[_Transfer]) -> Counter[tuple[str, str, Pairs]]:
     """Totals the elements of permutes by (exchange, dtype, source-target pairs)."""
-    return _sum_elements(
-        ((t.exchange, t.message.dtype, t.message.pairs), t)
-        for t in transfers
-        if t.message.kind == "collective-permute"
+    return _sum_by_key(
+        ((channel.exchange, channel.dtype, pairs), num_elements)
+        for channel, pairs, num_elements in transfers
+        if channel.kind == "collective-permute"
     )
 
 
-def _sum_elements(items: Iterable[tuple[Any, _Transfer]]) -> Counter[Any]:
-    """Totals the elements sent per step by key, given `(key, transfer)` pairs."""
+def _sum_by_key(counts: Iterable[tuple[Any, Fraction]]) -> Counter[Any]:
     totals: defaultdict[Any, Fraction] = defaultdict(Fraction)
-    for key, transfer in items:
-        totals[key] += transfer.message.elements * transfer.times
+    for key, count in counts:
+        totals[key] += count
     # Round up, so that a fractional excess still shows as a difference.
     return Counter({key: math.ceil(total) for key, total in totals.items()})
 
 
-def _count_partitioner_elements(
-    collectives: Iterable[Collective],
-) -> Counter[tuple[_Channel, bool]]:
-    """Totals the elements by (channel, whether the execution count is known)."""
-    groups: dict[bool, list[Collective]] = {True: [], False: []}
-    for collective in collectives:
-        is_counted = collective.is_counted
-        if not is_counted:
-            # Report one execution, without the loop or branch prefix on the axis name.
-            anomalies = tuple(a for a in collective.anomalies if a == PARTIAL_AXIS)
-            collective = collective._replace(times=1, anomalies=anomalies)
-        groups[is_counted].append(collective)
-    return _sum_elements(
-        ((transfer.channel, is_counted), transfer)
-        for is_counted, group in groups.items()
-        for transfer in _iter_compiled(group)
-    )
+def _assume_one_run(collective: Collective) -> Collective:
+    """Reports one execution, without the loop or branch prefix on the axis name."""
+    anomalies = tuple(a for a in collective.anomalies if a == PARTIAL_AXIS)
+    return collective._replace(num_runs=1, anomalies=anomalies)
 
 
 def _describe_unreached(plan: Plan, reached: DueExchanges) -> Iterator[str]:

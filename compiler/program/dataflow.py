@@ -29,7 +29,7 @@ class ArrayNode:
     """An array in the graph. `liveness.py` fills in the fields after `is_result`.
 
     Attributes:
-        bytes: Size of the array, or 0 for an argument or constant.
+        num_bytes: Size of the array, or 0 for an argument or constant.
         defined_at: Index of the producing operation, or -1 for an argument or constant.
         readers: Indices of the consuming operations.
         is_result: Whether the jaxpr returns the array.
@@ -40,7 +40,7 @@ class ArrayNode:
         is_recomputed: Whether readers recompute the array, even if it is materialized.
     """
 
-    bytes: int = 0
+    num_bytes: int = 0
     defined_at: int = -1
     readers: list[int] = field(default_factory=list)
     is_result: bool = False
@@ -48,6 +48,11 @@ class ArrayNode:
     stored_ancestors: int = 0
     is_fused: bool = False
     is_recomputed: bool = False
+
+    @property
+    def is_argument(self) -> bool:
+        """Whether the array is an argument or constant, and so has no producer."""
+        return self.defined_at < 0
 
 
 @dataclass(eq=False, slots=True)
@@ -89,17 +94,17 @@ class Graph(NamedTuple):
     direct_results: set[ArrayNode]
 
 
-def build_graph(jaxpr: core.Jaxpr, size_of: SizeFn) -> Graph:
-    """Builds the graph of a jaxpr, with array sizes given by `size_of`."""
+def build_graph(jaxpr: core.Jaxpr, count_bytes: SizeFn) -> Graph:
+    """Builds the graph of a jaxpr, with array sizes given by `count_bytes`."""
     env: dict[Any, ArrayNode] = {var: ArrayNode() for var in jaxpr.invars}
     reshaped_vars: set[Any] = set()
-    ops = _merge_all_reduces(_flatten(jaxpr, env, reshaped_vars, size_of))
+    ops = _merge_all_reduces(_flatten_jaxpr(jaxpr, env, reshaped_vars, count_bytes))
     for index, op in enumerate(ops):
         for array in op.inputs:
             array.readers.append(index)
         for array in op.outputs:
             array.defined_at = index
-    results = [var for var in jaxpr.outvars if not isinstance(var, core.Literal)]
+    results = [var for var in jaxpr.outvars if _is_var(var)]
     for var in results:
         env[var].is_result = True
     return Graph(ops, env, {env[var] for var in results if var not in reshaped_vars})
@@ -110,34 +115,43 @@ def unwrap_jaxpr(jaxpr: Any) -> Any:
     return getattr(jaxpr, "jaxpr", jaxpr)
 
 
-def _flatten(
-    jaxpr: Any, env: dict[Any, ArrayNode], reshaped_vars: set[Any], size_of: SizeFn
+def _flatten_jaxpr(
+    jaxpr: Any, env: dict[Any, ArrayNode], reshaped_vars: set[Any], count_bytes: SizeFn
 ) -> Iterator[OpNode]:
     """Yields the operations with calls inlined, updating `env` and `reshaped_vars`."""
     env.update((var, ArrayNode()) for var in jaxpr.constvars)
     for eqn in jaxpr.eqns:
         name, params = eqn.primitive.name, eqn.params
-        operands = [None if isinstance(v, core.Literal) else env[v] for v in eqn.invars]
-        inputs = [ArrayNode() if node is None else node for node in operands]
+        inputs = [_get_node(atom, env) for atom in eqn.invars]
         bodies = [params[key] for key in _BODY_PARAMS if key in params]
         if bodies and name not in ("scan", "while", "cond"):
             # XLA inlines before it fuses, so a call boundary materializes nothing.
             body = unwrap_jaxpr(bodies[0])
             body_env = dict(zip(body.invars, inputs, strict=True))
-            yield from _flatten(body, body_env, reshaped_vars, size_of)
-            for outer, inner in zip(eqn.outvars, body.outvars, strict=True):
-                is_literal = isinstance(inner, core.Literal)
-                env[outer] = ArrayNode() if is_literal else body_env[inner]
-                if not is_literal and inner in reshaped_vars:
-                    reshaped_vars.add(outer)
+            yield from _flatten_jaxpr(body, body_env, reshaped_vars, count_bytes)
+            results = dict(zip(eqn.outvars, body.outvars, strict=True))
+            env.update({var: _get_node(x, body_env) for var, x in results.items()})
+            reshaped_vars.update(
+                [var for var, x in results.items() if _is_var(x) and x in reshaped_vars]
+            )
         elif name in _ALIASING:
             env.update(zip(eqn.outvars, inputs, strict=False))
             if name in _RESHAPES:
                 reshaped_vars.update(eqn.outvars)
         else:
-            outputs = [ArrayNode(size_of(var)) for var in eqn.outvars]
+            outputs = [ArrayNode(count_bytes(var)) for var in eqn.outvars]
             env.update(zip(eqn.outvars, outputs, strict=True))
+            operands = [env[atom] if _is_var(atom) else None for atom in eqn.invars]
             yield OpNode(name, params, operands, outputs)
+
+
+def _is_var(atom: Any) -> bool:
+    return not isinstance(atom, core.Literal)
+
+
+def _get_node(atom: Any, env: dict[Any, ArrayNode]) -> ArrayNode:
+    """Returns the node of a variable, or a new constant node for a literal."""
+    return env[atom] if _is_var(atom) else ArrayNode()
 
 
 def _merge_all_reduces(ops: Iterable[OpNode]) -> list[OpNode]:

@@ -21,7 +21,7 @@ from diamond.compiler.program.liveness import (
     estimate_peak_bytes,
 )
 from diamond.compiler.step.context import make_context
-from diamond.compiler.step.lower import lower
+from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.task import BatchShapes, Task
 
 
@@ -36,18 +36,17 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
         task: The model and loss to analyze.
         batch_shapes: Shapes and dtypes of a global batch.
     """
-    batch_shards = math.prod(axis.size for axis in plan.axes if axis.splits_batch)
-    token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
+    num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     # Gradient coding processes every example `plan.repeats` times.
     local_batch = {}
     for name, x in batch_shapes.items():
-        num_examples = plan.repeats * x.shape[0] // batch_shards
+        num_examples = plan.repeats * x.shape[0] // plan.num_batch_shards
         local_batch[name] = jax.ShapeDtypeStruct((num_examples, *x.shape[1:]), x.dtype)
-    params = jax.eval_shape(task.init, jax.eval_shape(lambda: jax.random.key(0)))
+    params = task.abstract_params()
     lowered = jax.jit(jax.value_and_grad(task.loss)).lower(params, local_batch)
     cost = lowered.cost_analysis()
     # Attention spans the full sequence, so divide the result and not the input shape.
-    flops = None if cost is None else float(cost["flops"]) / token_shards
+    flops = None if cost is None else float(cost["flops"]) / num_token_shards
     return replace(plan, flops=flops)
 
 
@@ -62,12 +61,12 @@ def add_activation_memory(plan: Plan, task: Task, batch_shapes: BatchShapes) -> 
         return plan
     # A plan without a mesh runs on one device, under a placeholder axis.
     sizes = {a.name: a.size for a in plan.axes} if plan.axes else {"device": 1}
-    lowering = lower(make_context(plan, task, make_abstract_mesh(sizes)))
-    state = lowering.shapes()
+    lowering = Lowering(make_context(plan, task, make_abstract_mesh(sizes)))
+    state = lowering.abstract_state()
     batch = repeat_shapes(plan.axes, batch_shapes)
-    # Take the step that synchronizes the most as the worst case.
+    # Take the step with the most exchanges as the worst case.
     due = max(list_step_variants(plan), key=len)
-    jaxpr = jax.make_jaxpr(lowering.step(due))(state, batch).jaxpr
+    jaxpr = jax.make_jaxpr(lowering.make_step(due))(state, batch).jaxpr
     jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), instantiate=True)
     # The state is donated. Its leaves come first in both the inputs and the outputs.
     num_leaves = len(jax.tree.leaves(state))

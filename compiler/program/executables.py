@@ -20,7 +20,7 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.ensembles import make_measure
-from diamond.compiler.step.lower import lower
+from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State, StateArrays
@@ -49,7 +49,7 @@ class Executables:
         self, plan: Plan, task: Task, mesh: Mesh, batch_shapes: BatchShapes
     ) -> None:
         self._context = make_context(plan, task, mesh)
-        self._lowering = lower(self._context)
+        self._lowering = Lowering(self._context)
         self.batch_shapes = batch_shapes
         self._compiled_steps: dict[DueExchanges, jax.stages.Compiled] = {}
         replicated = NamedSharding(mesh, PartitionSpec())
@@ -116,7 +116,7 @@ class Executables:
 
         Donates `arrays`.
         """
-        body = self._lowering.start_agreements(exchanges)
+        body = self._lowering.make_start(exchanges)
         run = jax.jit(body, donate_argnums=0, out_shardings=self._state_shardings)
         return run(arrays)  # type: ignore[no-any-return]
 
@@ -138,7 +138,7 @@ class Executables:
         body = jax.jit(
             # JAX's persistent cache ignores named scopes but not the function name.
             # Renaming prevents a hit whose collectives have other labels.
-            name_program(self._lowering.step(due), self._context.plan, due),
+            name_program(self._lowering.make_step(due), self._context.plan, due),
             donate_argnums=0,
             out_shardings=(self._state_shardings, None),
         )
@@ -152,7 +152,7 @@ class Executables:
     @cached_property
     def _single_mesh_arrays(self) -> StateArrays:
         """Like `arrays`, but on the compute mesh even if a subclass uses two meshes."""
-        shapes = self._lowering.shapes()
+        shapes = self._lowering.abstract_state()
         return add_shardings(shapes, self._context.specs.state, self._mesh)  # type: ignore[no-any-return]
 
     @property

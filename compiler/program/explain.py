@@ -7,10 +7,10 @@ lines of one section and each `_tabulate_*` function its table rows. Empty secti
 omitted.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import groupby
+from itertools import accumulate, groupby
 
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
@@ -23,7 +23,7 @@ from diamond.compiler.program.overlap_plan import (
     find_overlapping,
     list_twin_memory,
 )
-from diamond.compiler.step.clip_and_accumulate import CLIP_SCOPE
+from diamond.compiler.step.clipping import CLIP_SCOPE
 from diamond.compiler.step.global_batch import EXAMPLES_SCOPE
 from diamond.compiler.step.model_variables import STATISTICS_SCOPE, VARIABLES_SCOPE
 from diamond.compiler.step.weighted_loss import WEIGHT
@@ -91,21 +91,24 @@ def _tabulate_mesh(plan: Plan) -> list[list[str]]:
     """Returns a row per mesh axis: name, size, role, and link speed if declared."""
     rows = []
     for axis in plan.axes:
+        role = _format_role(plan, axis)
         link = ""
-        if axis.bandwidth is not None:
+        if role and axis.bandwidth is not None:
             latency = f"{(axis.latency or 0) * 1e3:g} ms"
             link = f"{format_si(axis.bandwidth, 'bit/s')}, {latency}"
-        if axis.strategy is not None:
-            members = "members train alone" if axis.holds_replicas else "one replica"
-            role = f"{format_term(axis.strategy)}, {members}"
-        elif any(agreement.axis == axis.name for agreement in plan.agreements):
-            role = "replicas, tight: identical between steps"
-            if axis.is_loose:
-                role = "replicas, loose: may differ between steps"
-        else:
-            role = link = ""
         rows.append([axis.name, str(axis.size), role, link])
     return rows
+
+
+def _format_role(plan: Plan, axis: MeshAxis) -> str:
+    if axis.strategy is not None:
+        note = "members train alone" if axis.holds_replicas else "one replica"
+        return f"{format_term(axis.strategy)}, {note}"
+    if not any(agreement.axis == axis.name for agreement in plan.agreements):
+        return ""
+    if axis.is_loose:
+        return "replicas, loose: may differ between steps"
+    return "replicas, tight: identical between steps"
 
 
 def _describe_frozen(plan: Plan) -> list[str]:
@@ -114,16 +117,18 @@ def _describe_frozen(plan: Plan) -> list[str]:
     for flags, description in _FROZEN_DESCRIPTIONS.items():
         group = [t for t in plan.tensors if (t.needs_gradient, t.is_updated) == flags]
         if group:
-            others = [t for t in plan.tensors if t not in group]
-            paths = _abbreviate_paths([t.path for t in group], [t.path for t in others])
-            elements = sum(tensor.elements for tensor in group)
-            lines.append(f"{elements:,} of {plan.num_parameters:,} {description}")
+            excluded = [t for t in plan.tensors if t not in group]
+            paths = _abbreviate_paths(
+                [t.path for t in group], [t.path for t in excluded]
+            )
+            num_elements = sum(tensor.elements for tensor in group)
+            lines.append(f"{num_elements:,} of {plan.num_parameters:,} {description}")
             lines.append(f"  {', '.join(paths)}")
     return lines
 
 
-def _abbreviate_paths(paths: Sequence[str], others: Sequence[str]) -> list[str]:
-    """Returns the shortest prefixes that cover `paths` and match none of `others`.
+def _abbreviate_paths(paths: Sequence[str], excluded: Sequence[str]) -> list[str]:
+    """Returns the shortest prefixes that cover `paths` and match none of `excluded`.
 
     Example:
         >>> _abbreviate_paths(["a/0/b", "a/0/w", "a/1/b"], ["a/1/w"])
@@ -131,12 +136,10 @@ def _abbreviate_paths(paths: Sequence[str], others: Sequence[str]) -> list[str]:
     """
     prefixes = []
     for path in paths:
-        names = path.split("/")
-        for depth in range(1, len(names) + 1):
-            prefix = "/".join(names[:depth])
-            # The trailing slashes keep `a/1` from matching `a/10`.
-            if not any(f"{other}/".startswith(f"{prefix}/") for other in others):
-                prefixes.append(prefix)
+        # The trailing slashes keep `a/1` from matching `a/10`.
+        for prefix in accumulate(f"{name}/" for name in path.split("/")):
+            if not any(f"{x}/".startswith(prefix) for x in excluded):
+                prefixes.append(prefix.removesuffix("/"))
                 break
     return list(dict.fromkeys(prefixes))
 
@@ -175,14 +178,7 @@ def _describe_exchanges(plan: Plan) -> list[str]:
     overlapping = find_overlapping(plan)
     for exchange in plan.exchanges:
         agreement = exchange.agreement
-        codec = agreement.compression
-        compression = format_term(codec)
-        if isinstance(codec, OneBit):
-            # The two phases of 1-bit Adam differ only in `start`. Reset it to the
-            # default, which is not printed, and name the phase instead.
-            phase = "plain Adam" if codec.start else "momentum as signs"
-            term = format_term(replace(codec, start=OneBit().start))
-            compression = f"{term}: {phase}"
+        compression = _format_compression(agreement.compression)
         topology = format_term(agreement.centralization)
         rule = agreement.consistency
         lines.append(f"{exchange.name}: {topology}, {format_term(rule)}, {compression}")
@@ -190,22 +186,35 @@ def _describe_exchanges(plan: Plan) -> list[str]:
         lines.append(f"  {timing}; {exchange.route}: {exchange.reason}")
         if exchange.name in overlapping:
             lines.append(f"  {describe_hidden_time(plan, exchange)}")
-        # A model that is synchronized in fragments has one exchange per fragment.
+        # A model that is exchanged in fragments has one exchange per fragment.
         if isinstance(rule, vocabulary.Local) and rule.fragments > 1:
             first_step = agreement.rule_start + exchange.offset
             paths = ", ".join(plan.tensors[index].path for index in exchange.leaves)
             lines.append(f"  first at step {first_step}; tensors: {paths}")
-        # Some exchanges cycle through message patterns, such as gossip partners.
-        patterns = list(dict.fromkeys(exchange.cycle))
-        if len(patterns) == 1:
-            lines += [f"  {line}" for line in _format_messages(exchange.messages)]
-            continue
-        for pattern in patterns:
-            count = f"{exchange.cycle.count(pattern)} of {len(exchange.cycle)}"
-            lines.append(f"  pattern {pattern}, {count} exchanges:")
-            messages = exchange.messages_of(pattern)
-            lines += [f"    {line}" for line in _format_messages(messages)]
+        lines += _describe_patterns(exchange)
     return lines
+
+
+def _describe_patterns(exchange: Exchange) -> list[str]:
+    """Lists the messages of each pattern in an exchange's cycle, e.g. of gossip."""
+    counts = Counter(exchange.cycle)
+    if len(counts) == 1:
+        return [f"  {line}" for line in _format_messages(exchange.messages)]
+    lines = []
+    for pattern, count in counts.items():
+        lines.append(f"  pattern {pattern}, {count} of {counts.total()} exchanges:")
+        messages = exchange.messages_of(pattern)
+        lines += [f"    {line}" for line in _format_messages(messages)]
+    return lines
+
+
+def _format_compression(codec: vocabulary.Compression) -> str:
+    if not isinstance(codec, OneBit):
+        return format_term(codec)
+    # The two phases of 1-bit Adam differ only in `start`. Reset it to the default,
+    # which is not printed, and name the phase instead.
+    phase = "plain Adam" if codec.start else "momentum as signs"
+    return f"{format_term(replace(codec, start=OneBit().start))}: {phase}"
 
 
 def _format_timing(exchange: Exchange) -> str:
@@ -242,14 +251,16 @@ def _describe_pipeline(axis: MeshAxis) -> list[str]:
     if not isinstance(axis.strategy, vocabulary.Pipeline) or axis.size == 1:
         return []
     table = make_table(axis.strategy, axis.size)
-    max_inputs = [str(table.max_live_inputs(stage)) for stage in range(table.stages)]
+    max_inputs = [
+        str(table.max_live_inputs(stage)) for stage in range(table.num_stages)
+    ]
     return [
         format_term(axis.strategy),
         *draw_table(table),
         f"{len(table.ticks)} ticks, in {table.bubble:.1%} of which a stage is idle on "
         "average (all ticks count the same)",
         f"chunk inputs kept at once, by stage: {', '.join(max_inputs)} of "
-        f"{table.microbatches * table.chunks}",
+        f"{table.num_microbatches * table.num_chunks}",
         "each device also holds the embedding, the head and all of the batch",
     ]
 

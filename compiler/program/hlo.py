@@ -48,10 +48,10 @@ UNCOUNTED_BRANCH = "a branch over"
 
 
 class _CallSite(NamedTuple):
-    """An edge of the call graph, taken `times` times per caller run (None: unknown)."""
+    """An edge of the call graph. `num_runs` is per caller run, or None if unknown."""
 
     caller: str
-    times: int | None
+    num_runs: int | None
     is_branch: bool
 
 
@@ -62,23 +62,23 @@ class Collective(NamedTuple):
     """A collective instruction in a compiled module.
 
     Attributes:
-        exchange: Innermost Diamond scope that it was traced in, e.g. `host.zero`, or
+        scope: Innermost Diamond scope that it was traced in, e.g. `host.zero`, or
             None.
         spanned_axes: Names of the mesh axes that it spans, outermost first.
         messages: Dtype and size of each operand on one device. For a permute, also the
             source-target pairs as ranks along `spanned_axes`.
         line: Text of the instruction, for error messages.
-        times: Executions per run of the module, assuming that every branch is taken.
-        stage_fractions: For each pipeline stage, the fraction of `times` in which the
-            stage takes the enclosing branch. Empty outside branches.
+        num_runs: Executions per run of the module, if every branch is taken.
+        stage_fractions: For each pipeline stage, the fraction of `num_runs` in which
+            the stage takes the enclosing branch. Empty outside branches.
         anomalies: Reasons why the collective cannot be certified, e.g. `PARTIAL_AXIS`.
     """
 
-    exchange: str | None
+    scope: str | None
     spanned_axes: tuple[str, ...]
     messages: tuple[Message, ...]
     line: str
-    times: int = 1
+    num_runs: int = 1
     stage_fractions: tuple[Fraction, ...] = ()
     anomalies: tuple[str, ...] = ()
 
@@ -123,32 +123,32 @@ def read_collectives(text: str, axis_sizes: dict[str, int]) -> tuple[Collective,
         collective = _parse_collective(line, axis_sizes) if has_opcode else None
         if collective is not None:
             instructions.append((computation, collective))
-    return tuple(_add_execution_count(c, name, graph) for name, c in instructions)
+    return tuple(_add_run_count(c, name, graph) for name, c in instructions)
 
 
 def _record_calls(graph: CallGraph, caller: str, line: str) -> None:
     """Adds an edge to `graph` for each computation that an instruction calls."""
     for attribute, callees in _CALLEES.findall(line):
-        times: int | None = 1
+        num_runs: int | None = 1
         if attribute == "body":
             trip_count = _TRIP_COUNT.search(line)
-            times = int(trip_count[1]) if trip_count else None
+            num_runs = int(trip_count[1]) if trip_count else None
         elif attribute == "condition":
-            times = None  # Only a loop's body is counted, never its condition.
-        call = _CallSite(caller, times, is_branch=attribute in _BRANCH_ATTRIBUTES)
+            num_runs = None  # Only a loop's body is counted, never its condition.
+        call = _CallSite(caller, num_runs, is_branch=attribute in _BRANCH_ATTRIBUTES)
         for callee in re.findall(r"%([\w.\-]+)", callees):
             graph[callee].append(call)
 
 
-def _add_execution_count(
+def _add_run_count(
     collective: Collective, computation: str, graph: CallGraph
 ) -> Collective:
     """Fills in how often a collective runs, or an anomaly if that is unknown."""
-    times = _count_runs(computation, graph)
+    num_runs = _count_runs(computation, graph)
     anomalies = collective.anomalies
-    if times is None:
+    if num_runs is None:
         return collective._replace(anomalies=(UNCOUNTED_LOOP, *anomalies))
-    collective = collective._replace(times=times)
+    collective = collective._replace(num_runs=num_runs)
     if not _is_in_branch(computation, graph):
         return collective
     # HLO has no branch frequencies, but pipelines encode theirs in a named scope.
@@ -164,9 +164,9 @@ def _count_runs(computation: str, graph: CallGraph) -> int | None:
     total = 0
     for call in graph[computation]:
         caller_runs = _count_runs(call.caller, graph)
-        if call.times is None or caller_runs is None:
+        if call.num_runs is None or caller_runs is None:
             return None
-        total += call.times * caller_runs
+        total += call.num_runs * caller_runs
     return total
 
 
@@ -181,7 +181,7 @@ def _parse_collective(line: str, axis_sizes: dict[str, int]) -> Collective | Non
     match = _COLLECTIVE.search(line)
     if match is None:
         return None
-    names = tuple(axis_sizes)
+    axis_names = tuple(axis_sizes)
     mesh_shape = tuple(axis_sizes.values())
     groups = hlo_groups.parse_groups(line, math.prod(mesh_shape))
     # Unless the groups can be parsed, assume that the collective spans every axis.
@@ -189,13 +189,13 @@ def _parse_collective(line: str, axis_sizes: dict[str, int]) -> Collective | Non
     anomalies: tuple[str, ...] = (UNPARSED_GROUPS,)
     if groups is not None:
         spanned = hlo_groups.find_spanned_axes(groups, mesh_shape)
-        names = tuple(names[axis] for axis in spanned)
+        axis_names = tuple(axis_names[axis] for axis in spanned)
         if permute := hlo_groups.parse_permute(line, mesh_shape, spanned):
             pairs, is_regular = permute
         else:
             is_regular = groups == hlo_groups.make_axis_groups(mesh_shape, spanned)
         anomalies = () if is_regular else (PARTIAL_AXIS,)
-    if not names:
+    if not axis_names:
         return None
     group_size = max(map(len, groups)) if groups else 1
     messages = tuple(
@@ -203,7 +203,7 @@ def _parse_collective(line: str, axis_sizes: dict[str, int]) -> Collective | Non
         for dtype, elements in _infer_operands(match, group_size)
     )
     scope = parse_innermost_scope(line)
-    return Collective(scope, names, messages, line.strip(), anomalies=anomalies)
+    return Collective(scope, axis_names, messages, line.strip(), anomalies=anomalies)
 
 
 def _infer_operands(match: re.Match[str], group_size: int) -> list[tuple[str, int]]:

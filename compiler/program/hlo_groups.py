@@ -46,12 +46,12 @@ def parse_groups(line: str, num_devices: int) -> Groups | None:
         return _parse_mesh_groups(match[1], match[2], num_devices)
     if match := _IOTA_GROUPS.search(line):
         group_shape, iota_shape, permutation = map(_parse_ints, match.groups(""))
-        ids = np.arange(math.prod(iota_shape)).reshape(iota_shape)
-        ids = ids.transpose(permutation) if permutation else ids
-        return _to_groups(ids.reshape(group_shape).tolist())
+        device_ids = np.arange(math.prod(iota_shape)).reshape(iota_shape)
+        device_ids = device_ids.transpose(permutation) if permutation else device_ids
+        return _freeze_groups(device_ids.reshape(group_shape).tolist())
     # HLO treats an empty list as one group of all devices.
     rows = _parse_rows(_LIST_GROUPS.search(line) or _PAIRS.search(line))
-    return _to_groups(rows) if rows else _to_groups([range(num_devices)])
+    return _freeze_groups(rows) if rows else _freeze_groups([range(num_devices)])
 
 
 def find_spanned_axes(groups: Groups, mesh_shape: Shape) -> list[int]:
@@ -66,9 +66,11 @@ def find_spanned_axes(groups: Groups, mesh_shape: Shape) -> list[int]:
 
 def make_axis_groups(mesh_shape: Shape, axes: Sequence[int]) -> Groups:
     """Returns the groups of a collective that spans the given mesh axes entirely."""
-    ids = np.arange(math.prod(mesh_shape)).reshape(mesh_shape)
-    ids = np.moveaxis(ids, axes, range(-len(axes), 0))
-    return _to_groups(ids.reshape(-1, math.prod(mesh_shape[a] for a in axes)).tolist())
+    device_ids = np.arange(math.prod(mesh_shape)).reshape(mesh_shape)
+    device_ids = np.moveaxis(device_ids, axes, range(-len(axes), 0))
+    return _freeze_groups(
+        device_ids.reshape(-1, math.prod(mesh_shape[a] for a in axes)).tolist()
+    )
 
 
 def parse_permute(
@@ -85,10 +87,10 @@ def parse_permute(
         return None
     # Within a group, ascending device ids are in row-major order.
     groups = make_axis_groups(mesh_shape, axes)
-    rank = {device: i for group in groups for i, device in enumerate(sorted(group))}
+    ranks = {device: i for group in groups for i, device in enumerate(sorted(group))}
     device_pairs = _parse_rows(match)
     patterns = {
-        frozenset((rank[src], rank[dst]) for src, dst in device_pairs if src in group)
+        frozenset((ranks[src], ranks[dst]) for src, dst in device_pairs if src in group)
         for group in groups
     }
     rank_pairs = {pair for pattern in patterns for pair in pattern}
@@ -126,7 +128,7 @@ def _parse_mesh_groups(mesh: str, axes: str, num_devices: int) -> Groups | None:
     return make_axis_groups(tuple(shape), middle_factors)
 
 
-def _to_groups(rows: Iterable[Iterable[int]]) -> Groups:
+def _freeze_groups(rows: Iterable[Iterable[int]]) -> Groups:
     return frozenset(map(frozenset, rows))
 
 

@@ -2,7 +2,7 @@
 
 Two ways to run are compared. On a single mesh, any failure rolls all hosts back to the
 last checkpoint. With islands, each host trains a replica in separate processes, and a
-failed host loses only its work since the last synchronization.
+failed host loses only its work since the last exchange.
 
 The main result is the goodput, the fraction of time spent on steps that are not rolled
 back. Hosts are assumed to fail independently and at a constant rate.
@@ -18,7 +18,7 @@ import math
 from typing import Any, NamedTuple
 
 from diamond.dsl.diagnostics.wording import format_count, format_table
-from diamond.dsl.vocabulary import Coded, Scheme, list_phases
+from diamond.dsl.vocabulary import Coded, Hosts, Replicas, Scheme, Train, list_phases
 
 # The step time is unknown before a run, so several are tabulated. A time of 0 gives the
 # upper bound on goodput.
@@ -31,7 +31,7 @@ class InterruptionCost(NamedTuple):
     Attributes:
         wait_seconds: Time that the surviving hosts wait after each failure.
         steps_lost: Mean steps discarded per failure, half the interval between
-            checkpoints or syncs. This is an overestimate if few intervals complete.
+            checkpoints or exchanges. An overestimate if few intervals complete.
         hosts_set_back: Number of hosts that lose these steps.
         useful_time: Goodput in [0, 1] for each step time in `STEP_SECONDS`.
     """
@@ -66,38 +66,49 @@ def estimate_interruptions(scheme: Scheme) -> dict[str, InterruptionCost]:
         {'mesh': 0.53, 'islands': 0.99}
     """
     assert scheme.interruptions is not None
-    mtbf = scheme.interruptions.every  # Mean seconds between failures of one host.
-    downtime = scheme.interruptions.absence
     num_hosts = scheme.mesh[0].size if scheme.mesh else 1
-    steps = scheme.train.steps
-
-    # On a mesh, the failure of any host discards all steps since the last checkpoint.
-    checkpoint_every = scheme.train.checkpoint
-    interval = min(checkpoint_every, steps) if checkpoint_every else steps
-    rate = num_hosts / mtbf
-    goodput = {t: _compute_goodput(rate, interval * t, downtime) for t in STEP_SECONDS}
-    costs = {"mesh": InterruptionCost(downtime, interval / 2, num_hosts, goodput)}
+    costs = {"mesh": _estimate_mesh(scheme.interruptions, num_hosts, scheme.train)}
     replicas = next((r for r in scheme.replicas if r.axis == scheme.mesh[0].name), None)
-    if replicas is None or num_hosts == 1:
-        return costs
+    if replicas is not None and num_hosts > 1:
+        num_steps = scheme.train.steps
+        costs["islands"] = _estimate_islands(scheme.interruptions, replicas, num_steps)
+    return costs
 
-    # If the sync period changes over time, use the longest, which favors the mesh.
-    rules = [p.value for p in list_phases(replicas.consistency) if p.start < steps]
-    period = min(max(getattr(rule, "every", 1) for rule in rules), steps)
-    # A restarted island waits for the next sync, half a period on average.
+
+def _estimate_mesh(failures: Hosts, num_hosts: int, train: Train) -> InterruptionCost:
+    """Estimates the cost if any failure discards all steps since the checkpoint."""
+    period = min(train.checkpoint, train.steps) if train.checkpoint else train.steps
+    rate = num_hosts / failures.every
     goodput = {
-        t: _compute_goodput(1 / mtbf, period * t, downtime + period * t / 2)
+        t: _compute_goodput(rate, period * t, failures.absence) for t in STEP_SECONDS
+    }
+    return InterruptionCost(failures.absence, period / 2, num_hosts, goodput)
+
+
+def _estimate_islands(
+    failures: Hosts, replicas: Replicas, num_steps: int
+) -> InterruptionCost:
+    """Estimates the cost if a failed host loses its steps since the last exchange."""
+    # If the exchange period changes over time, use the longest, which favors the mesh.
+    rules = [p.value for p in list_phases(replicas.consistency) if p.start < num_steps]
+    period = min(max(getattr(rule, "every", 1) for rule in rules), num_steps)
+    rate = 1 / failures.every
+    # A restarted island waits for the next exchange, half a period on average.
+    goodput = {
+        t: _compute_goodput(rate, period * t, failures.absence + period * t / 2)
         for t in STEP_SECONDS
     }
-    if isinstance(replicas.redundancy, Coded):
-        # Gradient coding loses no work while any island of a group is running.
-        group_size = replicas.redundancy.stragglers + 1
-        goodput = {t: 1 - (1 - g) ** group_size for t, g in goodput.items()}
-        return costs | {"islands": InterruptionCost(0.0, 0.0, 0, goodput)}
-    return costs | {"islands": InterruptionCost(0.0, period / 2, 1, goodput)}
+    if not isinstance(replicas.redundancy, Coded):
+        return InterruptionCost(0.0, period / 2, hosts_set_back=1, useful_time=goodput)
+    # Gradient coding loses no work while any island of a group is running.
+    group_size = replicas.redundancy.stragglers + 1
+    goodput = {t: 1 - (1 - share) ** group_size for t, share in goodput.items()}
+    return InterruptionCost(0.0, 0.0, hosts_set_back=0, useful_time=goodput)
 
 
-def _compute_goodput(rate: float, interval: float, pause: float) -> float:
+def _compute_goodput(
+    rate: float, interval_seconds: float, pause_seconds: float
+) -> float:
     """Returns the expected fraction of time spent on work that survives.
 
     With x = rate * interval, completing an interval takes (e^x - 1) (1 / rate + pause)
@@ -105,13 +116,13 @@ def _compute_goodput(rate: float, interval: float, pause: float) -> float:
 
     Args:
         rate: Failures per second.
-        interval: Seconds of work that must be restarted if a failure interrupts them.
-        pause: Seconds from a failure until work resumes.
+        interval_seconds: Work that must be restarted if a failure interrupts it.
+        pause_seconds: Time from a failure until work resumes.
     """
-    x = rate * interval
+    x = rate * interval_seconds
     # This form of x / (e^x - 1) cannot overflow. The limit at x = 0 is 1.
     efficiency = x * math.exp(-x) / -math.expm1(-x) if x else 1.0
-    return efficiency / (1 + rate * pause)
+    return efficiency / (1 + rate * pause_seconds)
 
 
 def serialize_interruptions(scheme: Scheme) -> dict[str, Any]:
@@ -144,8 +155,9 @@ def describe_interruptions(scheme: Scheme) -> str:
         lines.append("a hung host blocks for --heartbeat, or for a quorum's `grace`")
     else:
         lines.append("islands need several replicas over the outermost axis")
+    num_hosts = by_engine["mesh"].hosts_set_back
     title = (
-        f"interruptions: {format_count(costs[0].hosts_set_back, 'host')}, each lost "
+        f"interruptions: {format_count(num_hosts, 'host')}, each lost "
         f"every {_format_time(scheme.interruptions.every)} "
         f"for {_format_time(scheme.interruptions.absence)}"
     )

@@ -15,7 +15,6 @@ Sets of operations are integer bitsets, with bit i for operation i.
 `docs/fidelity.md` compares the estimates with XLA's numbers.
 """
 
-import math
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
@@ -54,25 +53,25 @@ _FUSIBLE = _CHEAP | _EXPENSIVE
 
 def count_device_bytes(var: Any) -> int:
     """Returns the size of a jaxpr variable in bytes, or 0 if it is in host memory."""
-    return 0 if _is_on_host(var) else _count_bytes(var)
+    return 0 if _is_on_host(var) else _count_aval_bytes(var)
 
 
 def count_host_bytes(var: Any) -> int:
     """Returns the size of a jaxpr variable in bytes, or 0 if it is in device memory."""
-    return _count_bytes(var) if _is_on_host(var) else 0
+    return _count_aval_bytes(var) if _is_on_host(var) else 0
 
 
 def estimate_peak_bytes(
     jaxpr: core.Jaxpr,
     aliases: Sequence[tuple[Any, Any]],
-    size_of: SizeFn = count_device_bytes,
+    count_bytes: SizeFn = count_device_bytes,
 ) -> int:
     """Returns the peak bytes of live temporaries, excluding arguments and results.
 
     Args:
         jaxpr: The computation to analyze.
         aliases: `(outvar, invar)` pairs in which the output overwrites a donated input.
-        size_of: `count_device_bytes` or `count_host_bytes`, to select the memory space.
+        count_bytes: `count_device_bytes` or `count_host_bytes`.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -81,50 +80,51 @@ def estimate_peak_bytes(
         >>> estimate_peak_bytes(traced.jaxpr, [])
         256
     """
-    ops, env, direct_results = build_graph(jaxpr, size_of)
+    ops, env, direct_results = build_graph(jaxpr, count_bytes)
     _mark_ancestors(ops)
     _mark_fused(ops, direct_results)
     _mark_run_times(ops)
 
     # Defensive copies of donated inputs are live from the start.
-    freed_at: defaultdict[int, int] = defaultdict(int)
+    bytes_freed_at: defaultdict[int, int] = defaultdict(int)
     for new, old in aliases:
         if not isinstance(new, core.Literal) and _needs_copy(ops, env[new], env[old]):
-            freed_at[_find_last_read(ops, env[old])] += env[new].bytes
-    peak_bytes = live_bytes = sum(freed_at.values())
+            bytes_freed_at[_find_last_read(ops, env[old])] += env[new].num_bytes
+    peak_bytes = live_bytes = sum(bytes_freed_at.values())
 
     for index, op in enumerate(ops):
         for array in filter(_is_temporary, op.outputs):
-            live_bytes += array.bytes
-            freed_at[_find_last_read(ops, array)] += array.bytes
+            live_bytes += array.num_bytes
+            bytes_freed_at[_find_last_read(ops, array)] += array.num_bytes
         # Operands and outputs coexist during an operation, unless they share a buffer.
-        body_bytes, carry = _analyze_body(op, size_of)
+        body_bytes, carry = _analyze_body(op, count_bytes)
         reused_bytes = _count_reused_bytes(ops, index, carry)
         peak_bytes = max(peak_bytes, live_bytes - reused_bytes + body_bytes)
-        live_bytes -= freed_at[index]
+        live_bytes -= bytes_freed_at[index]
     return peak_bytes
 
 
 def _is_temporary(array: ArrayNode) -> bool:
     """Whether an array is materialized and is neither an argument nor a result."""
-    return array.defined_at >= 0 and not (array.is_fused or array.is_result)
+    return not (array.is_argument or array.is_fused or array.is_result)
 
 
 def _is_on_host(var: Any) -> bool:
-    return bool(getattr(var.aval, "memory_space", None) == jax.memory.Space.Host)
+    return bool(var.aval.memory_space == jax.memory.Space.Host)
 
 
-def _count_bytes(var: Any) -> int:
-    shape = getattr(var.aval, "shape", ())
-    return math.prod(shape) * int(getattr(var.aval.dtype, "itemsize", 4))
+def _count_aval_bytes(var: Any) -> int:
+    return int(var.aval.size * var.aval.dtype.itemsize)
 
 
-def _analyze_body(op: OpNode, size_of: SizeFn) -> tuple[int, list[ArrayNode | None]]:
+def _analyze_body(
+    op: OpNode, count_bytes: SizeFn
+) -> tuple[int, list[ArrayNode | None]]:
     """Returns the peak bytes inside a control-flow operation, and its loop carry."""
     if op.name == "cond":
         # Only one branch runs, so the branches share their memory.
         branches = map(unwrap_jaxpr, op.params["branches"])
-        return max(estimate_peak_bytes(b, [], size_of) for b in branches), []
+        return max(estimate_peak_bytes(b, [], count_bytes) for b in branches), []
     if op.name == "scan":
         body = unwrap_jaxpr(op.params["jaxpr"])
         num_consts, num_carry = count_scan_operands(op.params)
@@ -137,7 +137,7 @@ def _analyze_body(op: OpNode, size_of: SizeFn) -> tuple[int, list[ArrayNode | No
         return 0, []
     # A loop body maps (*consts, *carry, *xs) to (*carry, *ys).
     aliases = zip(body.outvars[: len(carry)], body.invars[num_consts:], strict=False)
-    return estimate_peak_bytes(body, list(aliases), size_of), carry
+    return estimate_peak_bytes(body, list(aliases), count_bytes), carry
 
 
 def _mark_ancestors(ops: list[OpNode]) -> None:
@@ -158,8 +158,6 @@ def _mark_ancestors(ops: list[OpNode]) -> None:
 def _mark_fused(ops: list[OpNode], direct_results: set[ArrayNode]) -> None:
     """Sets `is_fused` and `is_recomputed` on the outputs of fusible operations."""
     for op in ops:
-        if op.name not in _FUSIBLE:
-            continue
         for array in op.outputs:
             if not _can_fuse(ops, op, array):
                 continue
@@ -171,14 +169,18 @@ def _mark_fused(ops: list[OpNode], direct_results: set[ArrayNode]) -> None:
 
 def _has_large_operands(op: OpNode, array: ArrayNode) -> bool:
     """Whether `array` is computed from several arrays of at least half its size."""
-    large = [operand for operand in op.inputs if 2 * operand.bytes >= array.bytes]
+    large_operands = [
+        operand for operand in op.inputs if 2 * operand.num_bytes >= array.num_bytes
+    ]
     # Arguments are recorded with size 0, so assume that they are large.
-    has_argument = any(operand.defined_at < 0 for operand in op.inputs)
-    return len(large) > 1 or (has_argument and len(op.inputs) > 1)
+    has_argument = any(operand.is_argument for operand in op.inputs)
+    return len(large_operands) > 1 or (has_argument and len(op.inputs) > 1)
 
 
 def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
     """Whether every reader of `array` can compute it inline instead of loading it."""
+    if op.name not in _FUSIBLE:
+        return False
     readers = [ops[index] for index in array.readers]
     for reader in readers:
         # A matrix product absorbs a transpose into its dimension numbers.
@@ -227,7 +229,7 @@ def _find_last_read(ops: list[OpNode], array: ArrayNode) -> int:
 def _needs_copy(ops: list[OpNode], new: ArrayNode, old: ArrayNode) -> bool:
     """Whether an operation may read the old array after the new one is written."""
     # XLA may reorder operations. Only ancestors of `new` are certain to precede it.
-    return new.defined_at >= 0 and bool(_find_reads(ops, old) & ~new.ancestors)
+    return not new.is_argument and bool(_find_reads(ops, old) & ~new.ancestors)
 
 
 def _count_reused_bytes(
@@ -238,8 +240,8 @@ def _count_reused_bytes(
     temporaries = filter(_is_temporary, op.inputs)
     expiring = {array for array in temporaries if _find_last_read(ops, array) == index}
     if carry:
-        return sum(array.bytes for array in expiring if array in carry)
+        return sum(array.num_bytes for array in expiring if array in carry)
     if op.name not in _FUSIBLE or not _is_temporary(op.outputs[0]):
         return 0
-    size = op.outputs[0].bytes
-    return size if any(array.bytes == size for array in expiring) else 0
+    num_bytes = op.outputs[0].num_bytes
+    return num_bytes if any(array.num_bytes == num_bytes for array in expiring) else 0

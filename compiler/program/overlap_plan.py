@@ -2,7 +2,7 @@
 
 An exchange averages gradients or parameters over a mesh axis. If its result is applied
 only some steps later, it can run in the background on a second set of devices, one
-"twin" per compute device (see `wire_lane.py`). The functions here are used before
+"twin" per compute device (see `split_step.py`). The functions here are used before
 compilation, to reserve the twins and to report the time saved and the memory added.
 """
 
@@ -12,7 +12,7 @@ import jax
 
 from diamond.compiler.passes.count_memory import name_mixer_state
 from diamond.compiler.plan import ITEM_BYTES, Exchange, MemoryItem, Plan
-from diamond.compiler.program.wire_lane import find_lane_exchanges
+from diamond.compiler.program.split_step import select_overlappable
 from diamond.compiler.step.bound_exchanges import (
     BoundExchange,
     bind_exchanges,
@@ -32,11 +32,10 @@ def has_delayed_means(scheme: Scheme) -> bool:
         >>> has_delayed_means(Scheme("two", mesh=(Axis("host", 2),), replicas=replicas))
         True
     """
-    for replicas in scheme.replicas:
-        for phase in list_phases(replicas.consistency):
-            if isinstance(phase.value, Pipelined | Local) and phase.value.delay > 0:
-                return True
-    return False
+    rules = [
+        phase.value for r in scheme.replicas for phase in list_phases(r.consistency)
+    ]
+    return any(isinstance(rule, Pipelined | Local) and rule.delay > 0 for rule in rules)
 
 
 def can_overlap(plan: Plan) -> bool:
@@ -65,7 +64,7 @@ def find_overlapping(plan: Plan) -> dict[str, BoundExchange]:
     # Overlapped steps are fully manual `shard_map`s, which rules out XLA's partitioner.
     if any(traffic.by_partitioner for traffic in plan.traffic):
         return {}
-    return find_lane_exchanges(bind_exchanges(plan))
+    return select_overlappable(bind_exchanges(plan))
 
 
 def describe_hidden_time(plan: Plan, exchange: Exchange) -> str:
@@ -98,12 +97,14 @@ def list_twin_memory(plan: Plan) -> list[MemoryItem]:
     max_elements: dict[str, int] = {}
     for bound in overlapping.values():
         agreement = bound.exchange.agreement
-        clause = make_rule_key(agreement)
-        elements = sum(plan.local_tensors[i].elements for i in bound.exchange.leaves)
+        rule_key = make_rule_key(agreement)
+        num_elements = sum(
+            plan.local_tensors[i].elements for i in bound.exchange.leaves
+        )
         # `pipelined` starts a mean at every step, so `delay` of them are in flight.
         if isinstance(agreement.consistency, Pipelined):
-            elements *= agreement.consistency.delay
-        max_elements[clause] = max(elements, max_elements.get(clause, 0))
+            num_elements *= agreement.consistency.delay
+        max_elements[rule_key] = max(num_elements, max_elements.get(rule_key, 0))
     value_bytes = ITEM_BYTES["f64" if plan.precision == "fp64" else "f32"]
     num_bytes = 2 * sum(max_elements.values()) * value_bytes  # Inputs and means.
     return [*states, MemoryItem("values being exchanged, and their mean", num_bytes)]

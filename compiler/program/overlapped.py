@@ -1,18 +1,18 @@
 """Runs training steps while delayed averaging proceeds on a second mesh.
 
-With `overlap=True`, every compute device has a twin in the same process. The twins form
-the "lane", which computes means that are needed only some steps later. `wire_lane.py`
-splits a step into `before_lane`, `on_lane` and `after_lane`, and this module compiles
-and dispatches those parts. No threads are involved: JAX dispatch is asynchronous, so a
-pending mean is an ordinary array that blocks only the executable that reads it.
+With `overlap=True`, every compute device has a twin in the same process. The twins
+compute means that are needed only some steps later. `split_step.py` splits a step into
+a gradient, a mean and an update part, and this module compiles and dispatches them. No
+threads are involved: JAX dispatch is asynchronous, so a pending mean is an ordinary
+array that blocks only the executable that reads it.
 
 Each exchange consists of a mixer, which computes the mean, and a rule, which applies
-it. Mixer state is stored on the lane, and pending means are part of the rule state.
+it. Mixer state is stored on the twins, and pending means are part of the rule state.
 `due` is the set of `(exchange name, pattern index)` pairs scheduled at a step.
 """
 
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -30,19 +30,22 @@ from diamond.compiler.program.executables import (
     add_shardings,
     make_shardings,
 )
-from diamond.compiler.program.wire_lane import (
+from diamond.compiler.program.split_step import (
     Means,
     PartialStep,
+    SplitStep,
     StepPart,
-    WireLane,
-    find_lane_exchanges,
+    select_overlappable,
 )
-from diamond.compiler.step.member_step import get_leaves
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Task
 
-# The pending means of each rule, oldest first.
-MeanQueues = dict[str, tuple[Leaves, ...]]
+
+class _TwinState(NamedTuple):
+    """The results of the twins: mixer states, and each rule's means, oldest first."""
+
+    mixers: dict[str, Tree]
+    queues: dict[str, tuple[Leaves, ...]]
 
 
 class OverlappedExecutables(Executables):
@@ -52,23 +55,27 @@ class OverlappedExecutables(Executables):
         self, plan: Plan, task: Task, mesh: Mesh, twin_mesh: Mesh, shapes: BatchShapes
     ) -> None:
         super().__init__(plan, task, mesh, shapes)
-        exchanges = find_lane_exchanges(self._context.exchanges)
+        exchanges = select_overlappable(self._context.exchanges)
         self.overlapped = tuple(dict.fromkeys(e.wire.axis for e in exchanges.values()))
-        self._lane = WireLane(self._context, exchanges)
-        self._twin_lane = WireLane(self._context._replace(mesh=twin_mesh), exchanges)
+        self._step = SplitStep(self._context, exchanges)
+        self._twin_step = SplitStep(self._context._replace(mesh=twin_mesh), exchanges)
         self._twin_mesh = twin_mesh
-        self._rules = {bound.rule_key: bound.rule for bound in exchanges.values()}
+        self._pending_means = {
+            bound.rule_key: bound.rule.pending_means
+            for bound in exchanges.values()
+            if bound.rule.pending_means is not None
+        }
         # Each part is compiled on first use.
-        self._before_lane: dict[DueExchanges, Compiled] = {}
-        self._on_lane: dict[DueExchanges, Compiled] = {}
-        self._after_lane: dict[DueExchanges, Compiled] = {}
-        # The token is threaded through all lane executables to serialize them.
+        self._gradient_parts: dict[DueExchanges, Compiled] = {}
+        self._mean_parts: dict[DueExchanges, Compiled] = {}
+        self._update_parts: dict[DueExchanges, Compiled] = {}
+        # The token is threaded through all mean parts to serialize them.
         zeros = np.zeros(twin_mesh.devices.shape, np.uint32)
-        sharding = NamedSharding(twin_mesh, self._lane.device_spec)
+        sharding = NamedSharding(twin_mesh, self._step.device_spec)
         self._token = put_global_array(zeros, zeros.shape, sharding)
 
     def init(self, key: jax.Array) -> StateArrays:
-        """Initializes the training state, with the lane's mixer state on the twins."""
+        """Initializes the training state, with overlapped mixers on the twins."""
         return self._move_mixers(super().init(key), self._twin_mesh)
 
     def start_agreements(
@@ -83,85 +90,87 @@ class OverlappedExecutables(Executables):
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
     ) -> tuple[StateArrays, Metrics]:
         """Runs one step without waiting for the means it starts. Donates `arrays`."""
-        lane = self._lane
-        if lane.must_run_unsplit(due):
+        if self._step.must_run_unsplit(due):
             arrays = self._move_mixers(arrays, self._mesh)
             arrays, metrics = super().run(due, arrays, batch)
             return self._move_mixers(arrays, self._twin_mesh), metrics
 
-        # An executable waits for all of its arguments, so lane results are detached.
-        state, queues = self._detach_lane_state(arrays)
-        due_means = self._select_due_means(due, queues)
-        mixers = {key: arrays.mixers[key] for key in lane.mixer_specs}
-        new_queues = dict(queues)
-
-        def start_mean(name: str, pattern: int, values: Leaves) -> None:
-            """Dispatches a mean on the lane, updating `mixers` and `new_queues`."""
-            bound = lane.exchanges[name]
-            average = self._compile_on_lane(name, pattern)
-            values = self._transfer(values, self._twin_mesh)
-            mean, mixers[bound.mixer_key], self._token = average(
-                values, arrays.mixers[bound.mixer_key], self._token
-            )
-            # A queue has a fixed length: the new mean displaces the oldest.
-            mean = self._transfer(mean, self._mesh)
-            new_queues[bound.rule_key] = (*queues[bound.rule_key][1:], mean)
-
+        # An executable waits for all of its arguments, so twin results are detached.
+        state, twin_state = self._detach_twin_state(arrays)
+        due_means = self._select_due_means(due, twin_state)
         # Gradients are sent before the optimizer update, and parameters after it.
-        partial, metrics = self._compile_before_lane(due)(state, batch)
-        for name, pattern in lane.select_sent(due, "gradients").items():
-            gradients = get_leaves(partial.gradients, lane.exchanges[name])
-            start_mean(name, pattern, gradients)
-        state, contributions = self._compile_after_lane(due)(state, partial, due_means)
-        for name, pattern in lane.select_sent(due, "parameters").items():
-            start_mean(name, pattern, contributions[name])
-
-        # Reattach the lane state, so the tree matches a program without overlap.
-        rules = dict(state.rules)
-        for key, rule in self._rules.items():
-            assert rule.pending_means is not None
-            rules[key] = rule.pending_means.attach(new_queues[key], rules[key])
-        return state._replace(rules=rules, mixers=state.mixers | mixers), metrics
+        partial, metrics = self._compile_gradient(due)(state, batch)
+        for name, pattern in self._step.select_sent(due, "gradients").items():
+            gradients = self._step.exchanges[name].get_leaves(partial.gradients)
+            twin_state = self._start_mean(twin_state, name, pattern, gradients)
+        state, sent = self._compile_update(due)(state, partial, due_means)
+        for name, pattern in self._step.select_sent(due, "parameters").items():
+            twin_state = self._start_mean(twin_state, name, pattern, sent[name])
+        return self._attach_twin_state(state, twin_state), metrics
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether `run` can execute this step without compiling."""
-        return due in self._after_lane or super().is_compiled(due)
+        return due in self._update_parts or super().is_compiled(due)
 
     def compile_step_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
-        """Returns a step's executables, with the lane's last, compiling as needed."""
-        if self._lane.must_run_unsplit(due):
+        """Returns a step's executables, with the means last, compiling as needed."""
+        if self._step.must_run_unsplit(due):
             return super().compile_step_parts(due)
-        patterns = self._lane.select_sent(due, "gradients")
-        patterns |= self._lane.select_sent(due, "parameters")
-        on_lane = [self._compile_on_lane(*item) for item in patterns.items()]
-        return (self._compile_before_lane(due), self._compile_after_lane(due), *on_lane)
+        patterns = self._step.select_sent(due, "gradients")
+        patterns |= self._step.select_sent(due, "parameters")
+        means = [self._compile_mean(name, patterns[name]) for name in patterns]
+        return (self._compile_gradient(due), self._compile_update(due), *means)
 
     @cached_property
     def arrays(self) -> StateArrays:
         """The training state as `ShapeDtypeStruct`s, sharded over both meshes."""
         arrays = self._single_mesh_arrays
-        mixers = {key: arrays.mixers[key] for key in self._lane.mixer_specs}
-        mixers = add_shardings(mixers, self._lane.mixer_specs, self._twin_mesh)
+        mixers = {key: arrays.mixers[key] for key in self._step.mixer_specs}
+        mixers = add_shardings(mixers, self._step.mixer_specs, self._twin_mesh)
         return arrays._replace(mixers=arrays.mixers | mixers)
 
-    def _detach_lane_state(self, arrays: StateArrays) -> tuple[StateArrays, MeanQueues]:
-        """Removes lane mixers and pending means from a state, returning the means."""
-        queues, rules = {}, dict(arrays.rules)
-        for key, rule in self._rules.items():
-            assert rule.pending_means is not None
-            queues[key], rules[key] = rule.pending_means.detach(rules[key])
-        mixers = self._lane.drop_lane_mixers(arrays.mixers)
-        return arrays._replace(rules=rules, mixers=mixers), queues
+    def _start_mean(
+        self, state: _TwinState, name: str, pattern: int, values: Leaves
+    ) -> _TwinState:
+        """Dispatches a mean on the twins, and queues its future result."""
+        bound = self._step.exchanges[name]
+        values = self._transfer(values, self._twin_mesh)
+        mean, mixer_state, self._token = self._compile_mean(name, pattern)(
+            values, state.mixers[bound.mixer_key], self._token
+        )
+        # A queue has a fixed length: the new mean displaces the oldest.
+        queue = (*state.queues[bound.rule_key][1:], self._transfer(mean, self._mesh))
+        return _TwinState(
+            state.mixers | {bound.mixer_key: mixer_state},
+            state.queues | {bound.rule_key: queue},
+        )
 
-    def _select_due_means(self, due: DueExchanges, queues: MeanQueues) -> Means:
+    def _detach_twin_state(self, arrays: StateArrays) -> tuple[StateArrays, _TwinState]:
+        """Separates the twins' mixer states and the pending means from a state."""
+        queues, rules = {}, dict(arrays.rules)
+        for key, pending_means in self._pending_means.items():
+            queues[key], rules[key] = pending_means.detach(rules[key])
+        mixers = dict(arrays.mixers)
+        twin_mixers = {key: mixers.pop(key) for key in self._step.mixer_specs}
+        arrays = arrays._replace(rules=rules, mixers=mixers)
+        return arrays, _TwinState(twin_mixers, queues)
+
+    def _attach_twin_state(self, arrays: StateArrays, state: _TwinState) -> StateArrays:
+        """Restores the tree that a program without overlap has."""
+        rules = dict(arrays.rules)
+        for key, pending_means in self._pending_means.items():
+            rules[key] = pending_means.attach(state.queues[key], rules[key])
+        return arrays._replace(rules=rules, mixers=arrays.mixers | state.mixers)
+
+    def _select_due_means(self, due: DueExchanges, state: _TwinState) -> Means:
         """Returns the oldest mean of each exchange that applies one at this step."""
-        exchanges = self._lane.exchanges
-        names = self._lane.select_applied(due)
-        return {name: queues[exchanges[name].rule_key][0] for name in names}
+        exchanges = self._step.exchanges
+        names = self._step.select_applied(due)
+        return {name: state.queues[exchanges[name].rule_key][0] for name in names}
 
     def _move_mixers(self, arrays: StateArrays, target: Mesh) -> StateArrays:
-        """Returns the state with the lane's mixer state copied to `target`."""
-        mixers = {key: arrays.mixers[key] for key in self._lane.mixer_specs}
+        """Returns the state with the twins' mixer state copied to `target`."""
+        mixers = {key: arrays.mixers[key] for key in self._step.mixer_specs}
         return arrays._replace(mixers=arrays.mixers | self._transfer(mixers, target))
 
     def _transfer(self, tree: Tree, target: Mesh) -> Tree:
@@ -179,50 +188,50 @@ class OverlappedExecutables(Executables):
 
         return jax.tree.map(copy, tree)
 
-    def _compile_before_lane(self, due: DueExchanges) -> Compiled:
-        if due not in self._before_lane:
-            # The state is not donated, because `after_lane` reads it too.
-            state, _ = self._detach_lane_state(self.arrays)
-            part = self._lane.before_lane(due)
+    def _compile_gradient(self, due: DueExchanges) -> Compiled:
+        if due not in self._gradient_parts:
+            # The state is not donated, because the update part reads it too.
+            state, _ = self._detach_twin_state(self.arrays)
+            part = self._step.make_gradient_part(due)
             compiled = self._compile(part, due, self._mesh, state, self.batch)
-            self._before_lane[due] = compiled
-        return self._before_lane[due]
+            self._gradient_parts[due] = compiled
+        return self._gradient_parts[due]
 
-    def _compile_after_lane(self, due: DueExchanges) -> Compiled:
-        if due not in self._after_lane:
-            part = self._lane.after_lane(due)
-            args = self._infer_after_lane_args(due)
+    def _compile_update(self, due: DueExchanges) -> Compiled:
+        if due not in self._update_parts:
+            part = self._step.make_update_part(due)
+            args = self._infer_update_args(due)
             compiled = self._compile(part, due, self._mesh, *args, donate=(0,))
-            self._after_lane[due] = compiled
-        return self._after_lane[due]
+            self._update_parts[due] = compiled
+        return self._update_parts[due]
 
-    def _compile_on_lane(self, name: str, pattern: int) -> Compiled:
+    def _compile_mean(self, name: str, pattern: int) -> Compiled:
         due = frozenset([(name, pattern)])
-        if due not in self._on_lane:
+        if due not in self._mean_parts:
             # Infer the input shapes from the part that produces the contribution.
-            bound = self._lane.exchanges[name]
-            state, partial, means = self._infer_after_lane_args(due)
+            bound = self._step.exchanges[name]
+            state, partial, means = self._infer_update_args(due)
             if bound.exchange.subject == "parameters":
-                after_lane = self._lane.after_lane(due).run
-                _, contributions = jax.eval_shape(after_lane, state, partial, means)
+                update = self._step.make_update_part(due).run
+                _, contributions = jax.eval_shape(update, state, partial, means)
                 values = contributions[name]
             else:
-                values = get_leaves(partial.gradients, bound)
-            values = add_shardings(values, self._lane.device_spec, self._twin_mesh)
+                values = bound.get_leaves(partial.gradients)
+            values = add_shardings(values, self._step.device_spec, self._twin_mesh)
             args = values, self.arrays.mixers[bound.mixer_key], self._token
-            part = self._twin_lane.on_lane(name, pattern)
-            self._on_lane[due] = self._compile(part, due, self._twin_mesh, *args)
-        return self._on_lane[due]
+            part = self._twin_step.make_mean_part(name, pattern)
+            self._mean_parts[due] = self._compile(part, due, self._twin_mesh, *args)
+        return self._mean_parts[due]
 
-    def _infer_after_lane_args(
+    def _infer_update_args(
         self, due: DueExchanges
     ) -> tuple[StateArrays, PartialStep, Means]:
-        """Returns the arguments of `after_lane` as sharded `ShapeDtypeStruct`s."""
-        state, queues = self._detach_lane_state(self.arrays)
-        part = self._lane.before_lane(due)
+        """Returns the arguments of the update part as sharded `ShapeDtypeStruct`s."""
+        state, twin_state = self._detach_twin_state(self.arrays)
+        part = self._step.make_gradient_part(due)
         partial, _ = jax.eval_shape(part.run, state, self.batch)
         partial = add_shardings(partial, part.out_specs[0], self._mesh)
-        return state, partial, self._select_due_means(due, queues)
+        return state, partial, self._select_due_means(due, twin_state)
 
     def _compile(
         self,

@@ -1,6 +1,6 @@
 """`Program`, the compiled training scheme that `diamond.compile` returns.
 
-A scheme declares a device mesh and how the model replicas on it synchronize. A program
+A scheme declares a device mesh and the exchanges among its model replicas. A program
 is its host-side driver: it shards batches, selects the executable for the exchanges
 (averaging operations) due at each step, and reads parameters and metrics back from the
 state. A "member" is one replica, or one model of an ensemble.
@@ -17,6 +17,7 @@ from jax.sharding import Mesh
 
 from diamond.compiler.exchange.redundancy.coded import repeat_rows
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.parallelism.model_axes import find_model_axes
 from diamond.compiler.parallelism.sequence import make_zigzag_order
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (
@@ -27,6 +28,7 @@ from diamond.compiler.plan.plan import (
 from diamond.compiler.program.batches import (
     check_batch,
     check_batch_keys,
+    count_examples,
     find_local_rows,
     pad_examples,
     put_batch,
@@ -38,7 +40,6 @@ from diamond.compiler.program.explain import explain
 from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import PREDICTED, Params, Task
-from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Scheme
 
 # Two asynchronously dispatched steps keep a device busy. Many more can deadlock XLA's
@@ -90,7 +91,7 @@ class Program:
         """Returns the initial training state, a deterministic function of `key`."""
         arrays = self.executables.init(key)
         averager = self.executables.average
-        average = None if averager is None else averager.start(arrays.params)
+        average = None if averager is None else averager.init(arrays.params)
         return State(np.asarray(0, np.int32), *arrays, average)
 
     def step(
@@ -112,20 +113,19 @@ class Program:
             ValueError: If the batch does not match the compiled shapes and dtypes, or
                 `state` has already been donated.
         """
-        # A `State` is (step, *arrays, average). The step is a NumPy value, so reading
-        # it never waits for a device.
+        # The step is a NumPy value, so reading it never waits for a device.
         step = int(state.step)
         arrays = state.arrays
         _check_not_donated(arrays)
-        sharded = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
+        device_batch = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
         due = find_due_exchanges(self.plan, step)
         while len(self._steps_in_flight) >= MAX_STEPS_IN_FLIGHT:
             jax.block_until_ready(self._steps_in_flight.popleft())
         # A schedule may switch algorithms at this step, which needs fresh state.
-        starting = find_starting_exchanges(self.plan, step)
-        if starting:
-            arrays = self.executables.start_agreements(arrays, starting)
-        arrays, metrics = self.executables.run(due, arrays, dict(sharded))
+        new_exchanges = find_starting_exchanges(self.plan, step)
+        if new_exchanges:
+            arrays = self.executables.start_agreements(arrays, new_exchanges)
+        arrays, metrics = self.executables.run(due, arrays, dict(device_batch))
         self._steps_in_flight.append(metrics["loss"])
         average = state.average
         if self.executables.average is not None:
@@ -140,16 +140,13 @@ class Program:
                 cannot be cast to the compiled dtype under NumPy's `same_kind` rule.
         """
         check_batch(batch, self.executables.batch_shapes, self.rows)
-        for axis in self.plan.axes:
-            match axis.strategy:
-                case vocabulary.Sequence(method="ring") if axis.size > 1:
-                    # Make the two token chunks of each device adjacent.
-                    batch = {
-                        name: np.asarray(x)[
-                            :, make_zigzag_order(np.shape(x)[1], axis.size)
-                        ]
-                        for name, x in batch.items()
-                    }
+        sequence = find_model_axes(self.plan.axes).sequence
+        if sequence is not None and sequence.method == "ring":
+            # Make the two token chunks of each device adjacent.
+            batch = {
+                name: np.asarray(x)[:, make_zigzag_order(np.shape(x)[1], sequence.size)]
+                for name, x in batch.items()
+            }
         if self.plan.repeats > 1:
             # Gradient coding gives several members the same examples. Repeating them on
             # the host avoids sending them between devices.
@@ -299,13 +296,8 @@ class Program:
         """Evaluates `data` batch by batch, and returns each metric per example."""
         shapes = self.executables.batch_shapes
         check_batch_keys(data, shapes)
-        sizes = {name: len(array) for name, array in data.items()}
-        if len(set(sizes.values())) != 1 or 0 in sizes.values():
-            raise ValueError(
-                f"all arrays need the same number of examples, at least one: {sizes}"
-            )
+        num_examples = count_examples(data)
         params = self._average_replicas(state)
-        num_examples = max(sizes.values())
         batch_size = self.plan.batch
         if self.task.is_joint and num_examples % batch_size:
             suggestion = max(1, num_examples // batch_size) * batch_size
@@ -320,8 +312,8 @@ class Program:
             # Pad the last batch to the compiled shape, and trim its results below.
             batch = {key: pad_examples(x[rows], batch_size) for key, x in data.items()}
             check_batch(batch, shapes, self.rows)
-            sharded = put_batch(batch, shapes, self.executables.eval_shardings)
-            for name, value in self.executables.measure(params, sharded).items():
+            device_batch = put_batch(batch, shapes, self.executables.eval_shardings)
+            for name, value in self.executables.measure(params, device_batch).items():
                 values = np.asarray(value)[: num_examples - start]
                 chunks.setdefault(name, []).append(values)
         return {name: np.concatenate(values) for name, values in chunks.items()}
@@ -356,16 +348,16 @@ class Program:
 
 def _assemble_local_shards(array: jax.Array) -> np.ndarray:
     """Copies a global array to the host without communicating between processes."""
-    full = np.zeros(array.shape, array.dtype)
+    host_array = np.zeros(array.shape, array.dtype)
     is_filled = np.zeros(array.shape, bool)
     for shard in array.addressable_shards:
-        full[shard.index] = np.asarray(shard.data)
+        host_array[shard.index] = np.asarray(shard.data)
         is_filled[shard.index] = True
     if not is_filled.all():
         raise ValueError(
             "each replica of the model is sharded across several processes"
         )
-    return full
+    return host_array
 
 
 def _check_not_donated(arrays: StateArrays | Params) -> None:

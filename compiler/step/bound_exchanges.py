@@ -1,6 +1,6 @@
 """Binds the exchanges of a plan to the functions that implement them.
 
-The plan (the compiler's IR) is pure data. Each *exchange* in it synchronizes replicas
+The plan (the compiler's IR) is pure data. Each *exchange* in it averages replicas
 along one mesh axis, and belongs to an *agreement*: a range of steps over which that
 axis's settings are constant. This module builds each exchange's *rule* (what is
 averaged, and when) and *mixer* (the communication). Planning passes bind against a
@@ -8,11 +8,18 @@ recording wire to predict traffic, and lowering binds against real collectives.
 """
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import jax
 
-from diamond.compiler.exchange.contract import AdamBetas, ExchangeContext, Mixer, Rule
+from diamond.compiler.exchange.contract import (
+    AdamBetas,
+    ExchangeContext,
+    Leaves,
+    Mixer,
+    Rule,
+)
 from diamond.compiler.exchange.payloads.sharded_sums import find_sharding_axes
 from diamond.compiler.exchange.redundancy.coded import coded
 from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
@@ -22,7 +29,8 @@ from diamond.compiler.parallelism.sharding import (
     list_axes_within_layers,
 )
 from diamond.compiler.plan import Agreement, Exchange, Plan
-from diamond.dsl.vocabulary import Call, Local
+from diamond.compiler.plan.scopes import SCOPE
+from diamond.dsl.vocabulary import AllReduce, Call, Local
 
 
 class BoundExchange(NamedTuple):
@@ -47,6 +55,19 @@ class BoundExchange(NamedTuple):
     rule_key: str
     mixer_key: str
     carries_variables: bool = False
+
+    def get_leaves(self, leaves: Leaves) -> Leaves:
+        """Returns the subset of the model's leaves that the exchange covers."""
+        return [leaves[index] for index in self.exchange.leaves]
+
+    def set_leaves(self, leaves: Leaves, selected: Leaves) -> Leaves:
+        """Returns `leaves` with `selected` at the positions that `get_leaves` reads."""
+        replacements = dict(zip(self.exchange.leaves, selected, strict=True))
+        return [replacements.get(index, leaf) for index, leaf in enumerate(leaves)]
+
+    def named_scope(self) -> AbstractContextManager[None]:
+        """Labels the collectives, so that the HLO can be checked against the plan."""
+        return jax.named_scope(SCOPE + self.exchange.name)
 
 
 ActiveExchanges = Sequence[tuple[BoundExchange, int]]
@@ -75,31 +96,7 @@ def bind_exchange(
     """
     agreement = exchange.agreement
     axis = plan.axis(agreement.axis)
-
-    def find_positions(index: int) -> jax.Array:
-        sizes = {mesh_axis.name: mesh_axis.size for mesh_axis in plan.axes}
-        return compute_global_indices(plan.tensors[exchange.leaves[index]], sizes)
-
-    wire = _bind_wire(plan, agreement.axis, make_wire)
-    if getattr(agreement.centralization, "weights", "equal") == "examples":
-        # Weight each member by the size of its dataset, as in federated averaging.
-        total = sum(axis.examples)
-        wire = wire._replace(weights=tuple(count / total for count in axis.examples))
-    context = ExchangeContext(
-        wire=wire,
-        tensors=tuple(plan.local_tensors[index] for index in exchange.leaves),
-        adam=find_adam_betas(plan.optimizer),
-        all_compressions=tuple(
-            other.compression
-            for other in plan.agreements
-            if other.axis == agreement.axis
-        ),
-        sharding_axes=find_sharding_axes(
-            [_bind_wire(plan, name, make_wire) for name in plan.shard_axes],
-            [list_axes_within_layers(plan.tensors[index]) for index in exchange.leaves],
-        ),
-        global_positions=find_positions if plan.shard_axes else None,
-    )
+    context = _make_exchange_context(plan, exchange, make_wire)
     # The state keys appear in checkpoints, so their format must not change.
     fragment = f".{exchange.fragment}" if exchange.fragment else ""
     subject = f"{agreement.axis}.{exchange.subject}"
@@ -115,6 +112,39 @@ def bind_exchange(
     )
 
 
+def _make_exchange_context(
+    plan: Plan, exchange: Exchange, make_wire: WireFactory
+) -> ExchangeContext:
+    agreement = exchange.agreement
+    axis = plan.axis(agreement.axis)
+
+    def find_positions(index: int) -> jax.Array:
+        sizes = {mesh_axis.name: mesh_axis.size for mesh_axis in plan.axes}
+        return compute_global_indices(plan.tensors[exchange.leaves[index]], sizes)
+
+    wire = _bind_wire(plan, agreement.axis, make_wire)
+    topology = agreement.centralization
+    if isinstance(topology, AllReduce) and topology.weights == "examples":
+        # Weight each member by the size of its dataset, as in federated averaging.
+        total = sum(axis.examples)
+        wire = wire._replace(weights=tuple(count / total for count in axis.examples))
+    return ExchangeContext(
+        wire=wire,
+        tensors=tuple(plan.local_tensors[index] for index in exchange.leaves),
+        adam=find_adam_betas(plan.optimizer),
+        all_compressions=tuple(
+            phase.compression
+            for phase in plan.agreements
+            if phase.axis == agreement.axis
+        ),
+        sharding_axes=find_sharding_axes(
+            [_bind_wire(plan, name, make_wire) for name in plan.shard_axes],
+            [list_axes_within_layers(plan.tensors[index]) for index in exchange.leaves],
+        ),
+        global_positions=find_positions if plan.shard_axes else None,
+    )
+
+
 def count_fragments(agreement: Agreement) -> int:
     """Returns the number of separately exchanged model parts; 1 unless streaming."""
     rule = agreement.consistency
@@ -123,9 +153,9 @@ def count_fragments(agreement: Agreement) -> int:
 
 def _bind_wire(plan: Plan, name: str, make_wire: WireFactory) -> Wire:
     """Returns the seeded collectives over the mesh axis `name`."""
-    position = [axis.name for axis in plan.axes].index(name)
-    outer = tuple((axis.name, axis.size) for axis in plan.axes[:position])
-    return make_wire(name, plan.axis(name).size, outer)._replace(seed=plan.seed)
+    axis_index = [axis.name for axis in plan.axes].index(name)
+    outer_axes = tuple((axis.name, axis.size) for axis in plan.axes[:axis_index])
+    return make_wire(name, plan.axis(name).size, outer_axes)._replace(seed=plan.seed)
 
 
 def bind_rule(plan: Plan, agreement: Agreement, context: ExchangeContext) -> Rule:
@@ -172,7 +202,7 @@ def _needs_anchor(plan: Plan, agreement: Agreement) -> bool:
     last exchange. The shared state has a fixed structure, so all must then store one.
     """
     return any(
-        not can_average_directly(other.compression, other.centralization)
-        for other in plan.agreements
-        if make_rule_key(other) == make_rule_key(agreement)
+        not can_average_directly(phase.compression, phase.centralization)
+        for phase in plan.agreements
+        if make_rule_key(phase) == make_rule_key(agreement)
     )

@@ -24,7 +24,7 @@ from diamond.compiler.step.bound_exchanges import (
     BoundExchange,
     bind_exchanges,
 )
-from diamond.compiler.step.clip_and_accumulate import (
+from diamond.compiler.step.clipping import (
     find_param_sharding_axes,
     with_clipping,
 )
@@ -38,8 +38,10 @@ from diamond.compiler.step.state import (
     find_replica_dims,
     make_specs,
 )
-from diamond.compiler.step.task import Task
+from diamond.compiler.step.task import Batch, Metrics, Task
 from diamond.compiler.step.xla_partition import XlaPartition, find_partition
+
+StepFn = Callable[[StateArrays, Batch], tuple[Any, Metrics]]
 
 
 class StepContext(NamedTuple):
@@ -49,7 +51,7 @@ class StepContext(NamedTuple):
         plan: Mesh axes, tensor shardings and the schedule of exchanges.
         task: Model, loss and optimizer, with gradient clipping already applied.
         mesh: Device mesh, or an abstract mesh if the step is only traced.
-        exchanges: Implementations of the plan's synchronizations between replicas.
+        exchanges: Implementations of the plan's exchanges between replicas.
         replica_dims: Mesh axes of the leading dims of each part of the state.
         model: Computes a replica's gradient over all manual axes.
         specs: Partition specs of the state, the batch and the losses.
@@ -77,6 +79,24 @@ class StepContext(NamedTuple):
             check_vma=False,
         )
 
+    def shard_step(
+        self, body: StepFn, state_specs: StateArrays, result_specs: Any
+    ) -> StepFn:
+        """Maps a device's `(state, batch) -> (result, metrics)` over the mesh."""
+
+        def local_step(arrays: StateArrays, batch: Batch) -> tuple[Any, Metrics]:
+            result, metrics = body(arrays, batch)
+            # Return one value per batch shard, so that logging needs no collective.
+            return result, add_dims(metrics, len(self.specs.metrics))
+
+        def step(arrays: StateArrays, batch: Batch) -> Any:
+            # The specs depend on the batch's keys, which are known only at call time.
+            in_specs = (state_specs, self.specs.for_batch(batch))
+            out_specs = (result_specs, self.specs.metrics)
+            return self.shard_map(local_step, in_specs, out_specs)(arrays, batch)
+
+        return step
+
     def select_due(self, due: DueExchanges) -> ActiveExchanges:
         """Resolves `(name, pattern)` pairs to bound exchanges, in execution order."""
         patterns = dict(due)
@@ -101,9 +121,12 @@ class StepContext(NamedTuple):
         return StateArrays(
             params=reshape(arrays.params, len(dims.params)),
             optimizer=reshape(arrays.optimizer, len(dims.optimizer)),
-            rules={k: reshape(v, len(dims.rules[k])) for k, v in arrays.rules.items()},
+            rules={
+                key: reshape(x, len(dims.rules[key])) for key, x in arrays.rules.items()
+            },
             mixers={
-                k: reshape(v, len(dims.mixers[k])) for k, v in arrays.mixers.items()
+                key: reshape(x, len(dims.mixers[key]))
+                for key, x in arrays.mixers.items()
             },
             # Variables differ between replicas along the same axes as the parameters.
             variables=reshape(arrays.variables, len(dims.params)),
@@ -135,7 +158,7 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
             manual_axes,
             plan.tensors,
             task,
-            microbatches=plan.accumulate,
+            num_microbatches=plan.accumulate,
             remat=plan.remat,
             precision=plan.precision,
             seed=plan.seed,

@@ -1,11 +1,10 @@
 """Initialization and evaluation of ensembles.
 
 An `ensemble` mesh axis trains independent models, its *members*, whose parameters are
-stacked along a leading dim. Members never synchronize. They start from different random
+stacked along a leading dim. Members never communicate. They start from different random
 weights, and evaluation combines their predictions by averaging or by majority vote.
 """
 
-import functools
 from collections.abc import Callable, Mapping, Sequence
 
 import jax
@@ -55,10 +54,9 @@ def make_measure(axes: Sequence[MeshAxis], task: Task) -> MeasureFn:
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
         # All members see the same batch. `outputs` is [members, examples, ...].
-        over_members = functools.partial(jax.vmap, in_axes=(0, None))
-        outputs = over_members(predictions.predict)(params, batch)
-        member_metrics = over_members(predictions.output_metrics)(outputs, batch)
-        member_metrics |= over_members(predictions.model_metrics)(params, batch)
+        outputs = jax.vmap(predictions.predict, (0, None))(params, batch)
+        member_metrics = jax.vmap(predictions.output_metrics, (0, None))(outputs, batch)
+        member_metrics |= jax.vmap(predictions.model_metrics, (0, None))(params, batch)
         mean_outputs = average_predictions(outputs, predictions.are_logits)
         metrics = predictions.output_metrics(mean_outputs, batch)
         if consolidation == "vote":

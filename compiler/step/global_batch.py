@@ -20,7 +20,8 @@ References: L. Gao, Y. Zhang, J. Han, J. Callan, "Scaling deep contrastive learn
 batch size under memory limited setup", arXiv 2101.06983, 2021.
 """
 
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -30,9 +31,10 @@ from jax.custom_derivatives import custom_vjp
 from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.plan.scopes import SCOPE
-from diamond.compiler.step.clip_and_accumulate import (
-    GradientResult,
+from diamond.compiler.step.accumulation import (
+    LossWithAux,
     accumulate_gradients,
+    make_gradient_fn,
     split_microbatches,
 )
 from diamond.compiler.step.local_loss import Loss
@@ -40,15 +42,14 @@ from diamond.compiler.step.model_variables import Variables, is_float
 from diamond.compiler.step.task import (
     Batch,
     BatchShapes,
-    Metrics,
     Params,
     override_gather,
 )
 
 EXAMPLES_SCOPE = "examples"  # suffix of the named scope of the gathers
-_GRADIENT = "diamond.gradient"  # prefix of the batch keys of cached cotangents
+_COTANGENT = "diamond.gradient"  # prefix of the batch keys of cached cotangents
 Outputs = dict[int, jax.Array]  # arrays passed to `gather_batch`, in call order
-ScaledLoss = Callable[[Variables, Batch], tuple[jax.Array, tuple[Metrics, Variables]]]
+ScaledLoss = Callable[[Variables, Batch], LossWithAux]
 
 
 def gather_over_mesh(x: jax.Array, axes: Sequence[str]) -> jax.Array:
@@ -59,106 +60,121 @@ def gather_over_mesh(x: jax.Array, axes: Sequence[str]) -> jax.Array:
     return x
 
 
-def make_gradient_cached_loss(
-    loss: Loss,
-    scaled_loss: ScaledLoss,
+def cache_cotangents(
+    loss: ScaledLoss,
     variables: Variables,
     batch: Batch,
     num_microbatches: int,
     axes: Sequence[str],
-    have_gradients: Sequence[bool],
-) -> tuple[Loss, Batch]:
-    """Runs passes 1 and 2 inside `shard_map` and returns the loss for pass 3.
+    are_differentiable: Sequence[bool],
+) -> tuple[Outputs, Batch]:
+    """Runs passes 1 and 2 inside `shard_map`.
 
     Args:
-        loss: Per-device loss that calls `gather_batch`.
-        scaled_loss: `loss` bound to the current parameters and scaled for the gradient.
+        loss: The loss at the current parameters, scaled for the gradient.
         variables: Non-parameter model state at the start of the step.
         batch: This device's shard of the batch.
         num_microbatches: Number of equal microbatches K.
         axes: Mesh axes to gather over, outermost first.
-        have_gradients: For each gathered array, whether it is differentiable.
+        are_differentiable: One flag for each array that the loss gathers.
 
     Returns:
-        A microbatch loss for ordinary gradient accumulation, and the batch to use with
-        it. That batch includes dL/do, so the cotangents are split with the examples.
+        The gathered outputs o, and the batch for `make_cached_loss`. That batch
+        includes dL/do, so the cotangents are split with the examples.
     """
 
     def gather(outputs: Outputs) -> Outputs:
         return {i: gather_over_mesh(x, axes) for i, x in outputs.items()}
 
-    # Pass 1: the outputs of all microbatches, without keeping activations.
-    num_parts = num_microbatches * jax.lax.psum(1, tuple(axes))
-
-    def collect(variables: Variables, batch: Batch) -> tuple[Variables, Outputs]:
-        outputs: Outputs = {}
-
-        def record(x: jax.Array) -> jax.Array:
-            outputs[len(outputs)] = x
-            # The loss value is discarded, so only the gathered shape matters.
-            return jnp.zeros((num_parts * len(x), *x.shape[1:]), x.dtype)
-
-        with override_gather(record):
-            _, (_, variables) = scaled_loss(variables, batch)
-        return variables, outputs
-
-    _, stacked = jax.lax.scan(
-        collect, variables, split_microbatches(batch, num_microbatches)
-    )
-    outputs = {i: x.reshape(-1, *x.shape[2:]) for i, x in stacked.items()}
+    outputs = _compute_outputs(loss, variables, batch, num_microbatches, axes)
     gathered = gather(outputs)
 
-    # Pass 2: the gradient of the loss with respect to these outputs.
-    def loss_of_outputs(
+    def replay_loss(
         differentiable: Outputs, variables: Variables, batch: Batch
-    ) -> tuple[jax.Array, tuple[Metrics, Variables]]:
+    ) -> LossWithAux:
         # The loss gathers in the same order on every trace, so replay by position.
-        cached = iter({**gathered, **differentiable}.values())
+        cached = iter((gathered | differentiable).values())
         with override_gather(lambda _: next(cached)):
-            return scaled_loss(variables, batch)
+            return loss(variables, batch)
 
-    def differentiate(
-        differentiable: Outputs, variables: Variables, batch: Batch
-    ) -> GradientResult:
-        gradient, (metrics, variables) = jax.grad(loss_of_outputs, has_aux=True)(
-            differentiable, variables, batch
-        )
-        return metrics, gradient, variables
-
-    differentiable = {i: x for i, x in gathered.items() if have_gradients[i]}
-    _, cotangents, _ = accumulate_gradients(
-        differentiate, differentiable, variables, batch, num_microbatches
+    differentiable = {i: x for i, x in gathered.items() if are_differentiable[i]}
+    gradient_fn = make_gradient_fn(replay_loss)
+    _, d_gathered, _ = accumulate_gradients(
+        gradient_fn, differentiable, variables, batch, num_microbatches
     )
-    _, transpose = jax.vjp(gather, {i: outputs[i] for i in differentiable})
+    _, vjp_fn = jax.vjp(gather, {i: outputs[i] for i in differentiable})
     # Undo the mean over microbatches, because pass 3 divides by K again.
-    [gradients] = transpose({i: x * num_microbatches for i, x in cotangents.items()})
-    cache = {f"{_GRADIENT}.{i}": gradient for i, gradient in gradients.items()}
+    [d_outputs] = vjp_fn({i: x * num_microbatches for i, x in d_gathered.items()})
+    cotangents = {f"{_COTANGENT}.{i}": x for i, x in d_outputs.items()}
+    return gathered, {**batch, **cotangents}
 
-    # Pass 3, run by the caller: backpropagate the cached cotangents through the model.
-    def loss_of_microbatch(
+
+def make_cached_loss(loss: Loss, gathered: Outputs) -> Loss:
+    """Returns the loss for pass 3, which backpropagates the cached cotangents."""
+
+    def cached_loss(
         params: Params, variables: Variables, batch: Batch
     ) -> tuple[Any, Variables]:
         examples = dict(batch)
-        gradients = [examples.pop(f"{_GRADIENT}.{i}", None) for i in gathered]
-        cached = iter(zip(gathered.values(), gradients, strict=True))
+        cotangents = [examples.pop(f"{_COTANGENT}.{i}", None) for i in gathered]
+        cached = zip(gathered.values(), cotangents, strict=True)
         with override_gather(lambda output: _replace_output(output, *next(cached))):
             return loss(params, variables, examples)
 
-    return loss_of_microbatch, {**batch, **cache}
+    return cached_loss
+
+
+def _compute_outputs(
+    loss: ScaledLoss,
+    variables: Variables,
+    batch: Batch,
+    num_microbatches: int,
+    axes: Sequence[str],
+) -> Outputs:
+    """Runs pass 1: the outputs of all microbatches, without keeping activations."""
+    num_shards = num_microbatches * jax.lax.psum(1, tuple(axes))
+
+    def gather_zeros(x: jax.Array) -> jax.Array:
+        # The loss value is discarded, so only the gathered shape matters.
+        return jnp.zeros((num_shards * len(x), *x.shape[1:]), x.dtype)
+
+    def forward(variables: Variables, microbatch: Batch) -> tuple[Variables, Any]:
+        with _record_gathers(gather_zeros) as outputs:
+            _, (_, variables) = loss(variables, microbatch)
+        return variables, outputs
+
+    microbatches = split_microbatches(batch, num_microbatches)
+    _, stacked = jax.lax.scan(forward, variables, microbatches)
+    return {i: x.reshape(-1, *x.shape[2:]) for i, x in enumerate(stacked)}
+
+
+@contextlib.contextmanager
+def _record_gathers(
+    gather: Callable[[jax.Array], jax.Array],
+) -> Iterator[list[jax.Array]]:
+    """Like `override_gather`, but also yields the list of the arrays passed to it."""
+    outputs: list[jax.Array] = []
+
+    def record(x: jax.Array) -> jax.Array:
+        outputs.append(x)
+        return gather(x)
+
+    with override_gather(record):
+        yield outputs
 
 
 def _replace_output(
-    output: jax.Array, gathered: jax.Array, gradient: jax.Array | None
+    output: jax.Array, gathered: jax.Array, cotangent: jax.Array | None
 ) -> jax.Array:
-    """Returns `gathered`, injecting `gradient` as the cotangent of `output`."""
-    if gradient is None:
+    """Returns `gathered`, injecting `cotangent` as the cotangent of `output`."""
+    if cotangent is None:
         return gathered
-    replace = custom_vjp(lambda output, gathered, gradient: gathered)
+    replace = custom_vjp(lambda output, gathered, cotangent: gathered)
     replace.defvjp(
-        lambda output, gathered, gradient: (gathered, gradient),
-        lambda gradient, _: (gradient, None, None),
+        lambda output, gathered, cotangent: (gathered, cotangent),
+        lambda cotangent, _: (cotangent, None, None),
     )
-    replaced: jax.Array = replace(output, gathered, gradient)
+    replaced: jax.Array = replace(output, gathered, cotangent)
     return replaced
 
 
@@ -166,11 +182,11 @@ class GatherUsage(NamedTuple):
     """Describes the calls that a loss makes to `gather_batch`.
 
     Attributes:
-        have_gradients: For each gathered array, whether gradients flow through it.
+        are_differentiable: For each gathered array, whether gradients flow through it.
         is_nested: Whether any gathered array depends on another one.
     """
 
-    have_gradients: tuple[bool, ...]
+    are_differentiable: tuple[bool, ...]
     is_nested: bool
 
 
@@ -186,40 +202,34 @@ def trace_gather_usage(
     """
 
     def collect_outputs(params: Params, marker: Any, batch: Batch) -> list[jax.Array]:
-        outputs: list[jax.Array] = []
-
-        def record(x: jax.Array) -> jax.Array:
-            outputs.append(x)
-            # The value is `x` either way, but now depends on `marker`. Only the inputs
-            # of gathers are returned, so the marker survives dead-code elimination
-            # exactly if the result of one gather feeds another.
-            return jnp.where(marker, x, x)
-
-        with override_gather(record):
+        # The value is `x` either way, but now depends on `marker`. Only the inputs of
+        # gathers are returned, so the marker survives dead-code elimination exactly if
+        # the result of one gather feeds another.
+        with _record_gathers(lambda x: jnp.where(marker, x, x)) as outputs:
             loss(params, batch)
         return outputs
 
-    def differentiate(params: Params, batch: Batch, cotangents: list[Any]) -> Params:
-        def gather_floats(params: Params) -> list[jax.Array]:
-            return [x for x in collect_outputs(params, True, batch) if is_float(x)]
+    def collect_floats(params: Params, batch: Batch) -> list[jax.Array]:
+        return [x for x in collect_outputs(params, True, batch) if is_float(x)]
 
-        _, pullback = jax.vjp(gather_floats, params)
-        return pullback(cotangents)
+    def backpropagate(params: Params, batch: Batch, cotangents: list[Any]) -> Params:
+        _, vjp_fn = jax.vjp(lambda params: collect_floats(params, batch), params)
+        return vjp_fn(cotangents)
 
-    traced = jax.make_jaxpr(collect_outputs)(params, True, batch)
-    floats = [x for x in traced.out_avals if is_float(x)]
-    _, used_inputs = dce_jaxpr(traced.jaxpr, [True] * len(traced.out_avals))
+    forward = jax.make_jaxpr(collect_outputs)(params, True, batch)
+    floats = [x for x in forward.out_avals if is_float(x)]
+    _, used_inputs = dce_jaxpr(forward.jaxpr, [True] * len(forward.out_avals))
     # The marker is the first jaxpr input after the parameter leaves.
     is_nested = used_inputs[len(jax.tree.leaves(params))]
     # An output is differentiable if the VJP uses its cotangent (the last inputs).
-    gradient = jax.make_jaxpr(differentiate)(params, batch, floats)
-    _, used_inputs = dce_jaxpr(gradient.jaxpr, [True] * len(gradient.out_avals))
+    backward = jax.make_jaxpr(backpropagate)(params, batch, floats)
+    _, used_inputs = dce_jaxpr(backward.jaxpr, [True] * len(backward.out_avals))
     # Only float outputs have a cotangent, so only they consume a flag.
     used_cotangents = iter(used_inputs[len(used_inputs) - len(floats) :])
-    have_gradients = tuple(
-        is_float(x) and next(used_cotangents) for x in traced.out_avals
+    are_differentiable = tuple(
+        is_float(x) and next(used_cotangents) for x in forward.out_avals
     )
-    return GatherUsage(have_gradients, is_nested)
+    return GatherUsage(are_differentiable, is_nested)
 
 
 def _gather_axis(x: jax.Array, axis: str) -> jax.Array:

@@ -44,13 +44,13 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
     Raises:
         ValueError: If `groups` shards a model that has no sharded implementation.
     """
-    if groups != UNSHARDED and task.sharded_loss is None:
-        strategy = next(name for name in _SHARDED_PARTS if getattr(groups, name))
-        raise ValueError(
-            f"`{strategy} over {getattr(groups, strategy).axis}` cannot shard the "
-            f"{_SHARDED_PARTS[strategy]} of a user-defined model: use `zero` or a "
-            "built-in model"
-        )
+    for strategy, group in groups._asdict().items():
+        if group is not None and task.sharded_loss is None:
+            raise ValueError(
+                f"`{strategy} over {group.axis}` cannot shard the "
+                f"{_SHARDED_PARTS[strategy]} of a user-defined model: use `zero` or a "
+                "built-in model"
+            )
     loss: Loss
     if task.variables is not None:
         pooled_axes = find_pooled_axes(task, axes)

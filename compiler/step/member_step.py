@@ -1,6 +1,6 @@
 """One device's training step: the body of the program's `shard_map`.
 
-An *exchange* synchronizes replicas along one mesh axis. Its *rule* selects the values
+An *exchange* averages replicas along one mesh axis. Its *rule* selects the values
 to average and applies the mean, and its *mixer* does the communication. A step is:
 
 1. Compute the gradient, at the current parameters or at a stale version.
@@ -13,7 +13,6 @@ The phases are public because overlapped execution compiles them separately.
 """
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 import jax
@@ -21,9 +20,8 @@ import optax
 
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Subject
-from diamond.compiler.plan.scopes import SCOPE
+from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange
-from diamond.compiler.step.clip_and_accumulate import GradientResult
 from diamond.compiler.step.model_variables import Variables, average_floats
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import StateArrays
@@ -57,14 +55,14 @@ def init_state(
     rules: dict[str, Tree] = {}
     mixers = model.init_residuals(params)
     for bound in exchanges:
-        selected = get_leaves(leaves, bound)
+        selected = bound.get_leaves(leaves)
         server = bound.mixer.server
         # Consecutive entries of a schedule may share a key, and hence a state.
         mixers.setdefault(bound.mixer_key, bound.mixer.init(selected))
         # Rules that buffer means need their shape, which is one shard under a server.
         mean = selected if server is None else [server.local_shard(selected)]
         rules.setdefault(bound.rule_key, bound.rule.init(selected, mean))
-    opt_state = task.optimizer.init(_optimizer_params(owned, exchanges))
+    opt_state = task.optimizer.init(_select_optimized(owned, exchanges))
     return StateArrays(params, opt_state, rules, mixers, variables)
 
 
@@ -75,7 +73,7 @@ def start_agreements(
     leaves = jax.tree.leaves(model.to_owned(state.params))
     rules, mixers = dict(state.rules), dict(state.mixers)
     for bound in exchanges:
-        params = get_leaves(leaves, bound)
+        params = bound.get_leaves(leaves)
         agreement = bound.exchange.agreement
         mixers[bound.mixer_key] = bound.mixer.begin(params, mixers[bound.mixer_key])
         # A change of codec also activates an exchange, but must not restart the rule.
@@ -84,7 +82,7 @@ def start_agreements(
     return state._replace(rules=rules, mixers=mixers)
 
 
-def member_step(
+def run_step(
     state: StateArrays,
     batch: Batch,
     task: Task,
@@ -112,24 +110,26 @@ def compute_gradients(
     state: StateArrays, batch: Batch, model: ShardedModel, active: ActiveExchanges
 ) -> GradientResult:
     """Runs phase 1, returning metrics, gradients and the updated model variables."""
-    point = find_gradient_point(state, model, active)
-    return model.value_and_grad(state.params, state.variables, point, batch)
+    stale = read_stale_params(state, model, active)
+    params = state.params if stale is None else model.to_stored(stale)
+    return model.value_and_grad(params, state.variables, batch)
 
 
-def find_gradient_point(
+def read_stale_params(
     state: StateArrays, model: ShardedModel, active: ActiveExchanges
 ) -> Params | None:
     """Returns this device's shard of the stale parameters, or None if not stale."""
     leaves, treedef = jax.tree.flatten(model.to_owned(state.params))
-    point = leaves
+    stale = leaves
     for bound, _ in select_exchanges(active, "gradients"):
-        if bound.rule.view is not None:
-            selected = get_leaves(point, bound)
-            viewed = bound.rule.view(selected, state.rules[bound.rule_key])
-            if viewed is not selected:
-                point = _set_leaves(point, bound, viewed)
+        if bound.rule.view is None:
+            continue
+        selected = bound.get_leaves(stale)
+        viewed = bound.rule.view(selected, state.rules[bound.rule_key])
+        if viewed is not selected:
+            stale = bound.set_leaves(stale, viewed)
     # With None, ZeRO-1/2 need not gather parameters that it already stores in full.
-    return None if point is leaves else jax.tree.unflatten(treedef, point)
+    return None if stale is leaves else jax.tree.unflatten(treedef, stale)
 
 
 def apply_gradients(
@@ -166,8 +166,8 @@ def exchange_gradients(
     """Runs phase 2. `active` must contain only gradient exchanges."""
     old_leaves = jax.tree.leaves(model.to_owned(state.params))
     for bound, pattern in active:
-        with _scope(bound):
-            values = _exchange(values, old_leaves, bound, pattern)
+        with bound.named_scope():
+            values = _run_exchange(values, old_leaves, bound, pattern)
     return values
 
 
@@ -180,19 +180,40 @@ def update_and_exchange(
 ) -> StateArrays:
     """Runs phases 3 to 5 on the exchanged gradients and returns the new state."""
     owned = model.to_owned(state.params)
-    old_leaves, treedef = jax.tree.flatten(owned)
     leaves, opt_state = _run_optimizer(values.leaves, owned, state, task, active)
     values = values._replace(leaves=leaves)
+    values, opt_state = _exchange_params(values, opt_state, owned, task, active)
+    owned = jax.tree.unflatten(jax.tree.structure(owned), values.leaves)
+    params = model.to_stored(owned)
 
-    # Phase 4. A step that only corrects drift sends nothing and keeps its anchor.
+    # Variables such as batch statistics are averaged only in steps that communicate.
+    variables = state.variables
+    for bound, pattern in active:
+        if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
+            with bound.named_scope():
+                variables = average_floats(variables, bound.wire)
+    return StateArrays(params, opt_state, values.rules, values.mixers, variables)
+
+
+def _exchange_params(
+    values: StepValues,
+    opt_state: optax.OptState,
+    old_params: Params,
+    task: Task,
+    active: ActiveExchanges,
+) -> tuple[StepValues, optax.OptState]:
+    """Runs phases 4 and 5, which may also average or reset the optimizer state."""
+    old_leaves, treedef = jax.tree.flatten(old_params)
+    exchanges = [bound for bound, _ in active]
+    # A step that only corrects drift sends nothing and keeps its anchor.
     due = [
         (bound, pattern)
         for bound, pattern in select_exchanges(active, "parameters")
         if pattern != CORRECT_DRIFT
     ]
     for index, (bound, pattern) in enumerate(due):
-        with _scope(bound):
-            values = _exchange(values, old_leaves, bound, pattern)
+        with bound.named_scope():
+            values = _run_exchange(values, old_leaves, bound, pattern)
             # Do not average optimizer state that an outer axis is about to reset.
             if any(outer.exchange.resets_optimizer for outer, _ in due[index + 1 :]):
                 continue
@@ -200,28 +221,18 @@ def update_and_exchange(
                 opt_state = average_floats(opt_state, bound.wire)
             if bound.rule.optimizer_state == "reset":
                 params = jax.tree.unflatten(treedef, values.leaves)
-                exchanges = [exchange for exchange, _ in active]
-                opt_state = task.optimizer.init(_optimizer_params(params, exchanges))
+                opt_state = task.optimizer.init(_select_optimized(params, exchanges))
 
     # Phase 5 must follow all of phase 4. With an earlier anchor, an inner axis would
     # count the outer axis's update in its next displacement, and undo it.
-    values = _reset_anchors(values, due)
-    params = model.to_stored(jax.tree.unflatten(treedef, values.leaves))
-
-    # Variables such as batch statistics are averaged only in steps that communicate.
-    variables = state.variables
-    for bound, pattern in active:
-        if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
-            with _scope(bound):
-                variables = average_floats(variables, bound.wire)
-    return StateArrays(params, opt_state, values.rules, values.mixers, variables)
+    return _reset_anchors(values, due), opt_state
 
 
 def _reset_anchors(values: StepValues, due: ActiveExchanges) -> StepValues:
     """Runs phase 5, and notifies each exchange if an outer axis has run after it."""
     rules, mixers = dict(values.rules), dict(values.mixers)
     for index, (bound, pattern) in enumerate(due):
-        params = get_leaves(values.leaves, bound)
+        params = bound.get_leaves(values.leaves)
         rule_key, mixer_key = bound.rule_key, bound.mixer_key
         # Replicas diverge while a delayed mean is in flight, so they yield no anchor.
         if pattern != APPLY_PENDING:
@@ -249,14 +260,14 @@ def _run_optimizer(
     if not any(bound.mixer.server for bound in gradient_exchanges):
         for bound in parameter_exchanges:
             corrected = bound.rule.correct_gradients(
-                get_leaves(gradients, bound),
-                get_leaves(old_leaves, bound),
+                bound.get_leaves(gradients),
+                bound.get_leaves(old_leaves),
                 state.rules[bound.rule_key],
             )
-            gradients = _set_leaves(gradients, bound, corrected)
+            gradients = bound.set_leaves(gradients, corrected)
         gradients = jax.tree.unflatten(treedef, gradients)
 
-    params = _optimizer_params(owned, gradient_exchanges)
+    params = _select_optimized(owned, gradient_exchanges)
     updates, opt_state = task.optimizer.update(gradients, state.optimizer, params)
     leaves = jax.tree.leaves(optax.apply_updates(params, updates))
     for bound in gradient_exchanges:
@@ -264,65 +275,47 @@ def _run_optimizer(
             opt_state = bound.mixer.fix_optimizer_state(state.optimizer, opt_state)
         if server := bound.mixer.server:
             # The plan counts the pull among this exchange's messages.
-            with _scope(bound):
-                pulled = server.pull(leaves[0], get_leaves(old_leaves, bound))
-            leaves = _set_leaves(old_leaves, bound, pulled)
+            with bound.named_scope():
+                pulled = server.pull(leaves[0], bound.get_leaves(old_leaves))
+            leaves = bound.set_leaves(old_leaves, pulled)
 
     for bound in parameter_exchanges:
-        selected = get_leaves(leaves, bound)
+        selected = bound.get_leaves(leaves)
         corrected = bound.rule.correct_params(selected, state.rules[bound.rule_key])
-        leaves = _set_leaves(leaves, bound, corrected)
+        leaves = bound.set_leaves(leaves, corrected)
     return leaves, opt_state
 
 
-def _optimizer_params(owned: Params, exchanges: Sequence[BoundExchange]) -> Params:
+def _select_optimized(owned: Params, exchanges: Sequence[BoundExchange]) -> Params:
     """Returns the parameters to optimize: `owned`, or one flat shard under a server."""
     for bound in exchanges:
         if server := bound.mixer.server:
-            return [server.local_shard(get_leaves(jax.tree.leaves(owned), bound))]
+            return [server.local_shard(bound.get_leaves(jax.tree.leaves(owned)))]
     return owned
 
 
-def _scope(bound: BoundExchange) -> AbstractContextManager[None]:
-    """Labels an exchange's collectives, so the HLO can be checked against the plan."""
-    return jax.named_scope(f"{SCOPE}{bound.exchange.name}")
-
-
-def get_leaves(leaves: Leaves, bound: BoundExchange) -> Leaves:
-    """Returns the subset of the model's leaves that an exchange covers."""
-    return [leaves[index] for index in bound.exchange.leaves]
-
-
-def _set_leaves(leaves: Leaves, bound: BoundExchange, selected: Leaves) -> Leaves:
-    """Writes `selected` back to the positions that `get_leaves` reads."""
-    replaced = list(leaves)
-    for index, leaf in zip(bound.exchange.leaves, selected, strict=True):
-        replaced[index] = leaf
-    return replaced
-
-
-def _exchange(
+def _run_exchange(
     values: StepValues, old_leaves: Leaves, bound: BoundExchange, pattern: int
 ) -> StepValues:
     """Computes and applies a mean, or applies one that is pending from earlier."""
     rule, rule_state = bound.rule, values.rules[bound.rule_key]
     mixer, mixer_state = bound.mixer, values.mixers[bound.mixer_key]
-    selected = get_leaves(values.leaves, bound)
-    old_params = get_leaves(old_leaves, bound)
+    selected = bound.get_leaves(values.leaves)
+    old_params = bound.get_leaves(old_leaves)
     if pattern == APPLY_PENDING:
         pending = rule.pending_means
         assert pending is not None
-        (oldest, *others), rule_state = pending.detach(rule_state)
+        (oldest, *newer), rule_state = pending.detach(rule_state)
         selected, rule_state = pending.apply_oldest(selected, oldest, rule_state)
         # The state's structure is fixed, so the used mean stays as a placeholder.
-        rule_state = pending.attach((*others, oldest), rule_state)
+        rule_state = pending.attach((*newer, oldest), rule_state)
     else:
         contribution = rule.contribute(selected, old_params, rule_state)
         mean, mixer_state = mixer.mean(contribution, mixer_state, pattern)
         selected, rule_state = rule.apply_mean(selected, mean, old_params, rule_state)
     # With a server, `selected` is one shard of all leaves.
     return StepValues(
-        selected if mixer.server else _set_leaves(values.leaves, bound, selected),
+        selected if mixer.server else bound.set_leaves(values.leaves, selected),
         {**values.rules, bound.rule_key: rule_state},
         {**values.mixers, bound.mixer_key: mixer_state},
     )

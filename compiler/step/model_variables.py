@@ -1,4 +1,4 @@
-"""Synchronizes a model's non-parameter variables, such as batch statistics and RNGs.
+"""Maintains a model's non-parameter variables, such as batch statistics and RNGs.
 
 Layers update these variables during the forward pass. Along a *tight* mesh axis, whose
 N devices train one model on different examples, they are kept consistent as follows:
@@ -63,8 +63,7 @@ def find_pooled_axes(task: Task, axes: Sequence[MeshAxis]) -> tuple[str, ...]:
     """Returns the names of the mesh axes over which batch statistics are computed."""
     if task.variables is None:
         return ()
-    tight = find_tight_axes(axes)
-    return tuple(a.name for a in tight if _are_pooled(task.variables, a))
+    return tuple(a.name for a in find_tight_axes(axes) if _is_pooled(task.variables, a))
 
 
 def with_statistics_scope(function: F, axes: Sequence[str]) -> F:
@@ -79,14 +78,16 @@ def add_example_indices(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
     Random layers derive their keys from these indices, so dropout masks do not depend
     on the sharding. Must run inside `shard_map`.
     """
-    shard = jnp.uint32(0)
+    shard_index = jnp.uint32(0)
     for axis in axes:
         if axis.splits_batch:
             rank = jax.lax.axis_index(axis.name).astype(jnp.uint32)
             # Under gradient coding, `repeats` consecutive ranks hold the same shard.
-            shard = shard * (axis.size // axis.repeats) + rank // axis.repeats
+            shard_index = (
+                shard_index * (axis.size // axis.repeats) + rank // axis.repeats
+            )
     num_examples = len(next(iter(batch.values())))
-    indices = shard * num_examples + jnp.arange(num_examples, dtype=jnp.uint32)
+    indices = shard_index * num_examples + jnp.arange(num_examples, dtype=jnp.uint32)
     return {**batch, EXAMPLE_INDICES: indices}
 
 
@@ -106,7 +107,7 @@ def average_variables(
     are_statistics = jax.tree.leaves(model.are_statistics)
     for axis in reversed(find_tight_axes(axes)):
         # Running averages of pooled statistics are already equal along the axis.
-        is_pooled = _are_pooled(model, axis)
+        is_pooled = _is_pooled(model, axis)
         needs_mean = [
             is_float(leaf) and not (is_statistic and is_pooled)
             for leaf, is_statistic in zip(leaves, are_statistics, strict=True)
@@ -118,13 +119,13 @@ def average_variables(
     return model.start_next_step(jax.tree.unflatten(treedef, leaves))
 
 
-def average_floats(state: Any, wire: Wire) -> Any:
+def average_floats(tree: Any, wire: Wire) -> Any:
     """Averages the floating-point leaves of a pytree over the wire's mesh axis.
 
     Uses the wire's member weights, if any. Integer leaves, such as step counts, are
     assumed to be equal and are returned unchanged.
     """
-    leaves, treedef = jax.tree.flatten(state)
+    leaves, treedef = jax.tree.flatten(tree)
     are_floats = [is_float(leaf) for leaf in leaves]
     return jax.tree.unflatten(treedef, _average_leaves(leaves, are_floats, wire))
 
@@ -163,7 +164,7 @@ def is_float(array: Any) -> bool:
     return bool(jnp.issubdtype(array.dtype, jnp.floating))
 
 
-def _are_pooled(model: ModelVariables, axis: MeshAxis) -> bool:
+def _is_pooled(model: ModelVariables, axis: MeshAxis) -> bool:
     """Whether batch statistics are taken over all devices along an axis."""
     return not (model.has_local_statistics and axis.holds_replicas)
 

@@ -17,12 +17,10 @@ averaging", SIAM Journal on Control and Optimization 30 (4), 1992. The warm-up f
 TensorFlow's `tf.train.ExponentialMovingAverage`.
 """
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 
-Params = Any
+from diamond.compiler.step.task import Params
 
 
 class ParameterAverage:
@@ -36,27 +34,16 @@ class ParameterAverage:
     Example:
         >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
         >>> average = ParameterAverage(0.5, {"w": sharding})
-        >>> a = average.start({"w": jnp.ones(1)})
+        >>> a = average.init({"w": jnp.ones(1)})
         >>> average.update(a, {"w": jnp.zeros(1)}, 98)["w"]
         Array([0.5], dtype=float32)
     """
 
     def __init__(self, decay: float, shardings: Params) -> None:
-        def update(average: Params, params: Params, step: jax.Array) -> Params:
-            def update_leaf(a: jax.Array, x: jax.Array) -> jax.Array:
-                n = step.astype(a.dtype)
-                d = jnp.minimum(decay, (1 + n) / (10 + n))
-                return d * a + (1 - d) * x
-
-            return jax.tree.map(update_leaf, average, params)
-
-        def copy(params: Params) -> Params:
-            # `update` donates the average, so it must not alias the parameters.
-            return jax.tree.map(jnp.copy, params)
-
+        self._decay = decay
         self._shardings = shardings
-        self._start = jax.jit(copy, out_shardings=shardings)
-        self._update = jax.jit(update, out_shardings=shardings, donate_argnums=0)
+        self._init = jax.jit(_copy_tree, out_shardings=shardings)
+        self._update = jax.jit(self._blend, out_shardings=shardings, donate_argnums=0)
 
     def shapes(self, params: Params) -> Params:
         """Returns the average as sharded `ShapeDtypeStruct` leaves."""
@@ -68,9 +55,10 @@ class ParameterAverage:
             self._shardings,
         )
 
-    def start(self, params: Params) -> Params:
+    def init(self, params: Params) -> Params:
         """Returns the average before the first step: a copy of the parameters."""
-        return self._start(params)
+        # `update` donates the average, so it must not alias the parameters.
+        return self._init(params)
 
     def update(self, average: Params, params: Params, step: int) -> Params:
         """Returns the updated average.
@@ -81,3 +69,15 @@ class ParameterAverage:
             step: Number of completed steps n, starting at 1.
         """
         return self._update(average, params, jnp.int32(step))
+
+    def _blend(self, average: Params, params: Params, step: jax.Array) -> Params:
+        def blend_leaf(old: jax.Array, new: jax.Array) -> jax.Array:
+            n = step.astype(old.dtype)
+            decay = jnp.minimum(self._decay, (1 + n) / (10 + n))
+            return decay * old + (1 - decay) * new
+
+        return jax.tree.map(blend_leaf, average, params)
+
+
+def _copy_tree(params: Params) -> Params:
+    return jax.tree.map(jnp.copy, params)

@@ -24,7 +24,6 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.model_axes import ModelAxes, find_model_axes
 from diamond.compiler.parallelism.pipeline import (
     count_microbatches,
-    find_pipeline_axis,
     pipeline_value_and_grad,
 )
 from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group
@@ -33,13 +32,18 @@ from diamond.compiler.parallelism.zero_compressed import (
     make_compressed_reduce_scatter,
 )
 from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
-from diamond.compiler.step.clip_and_accumulate import (
+from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.step.accumulation import (
+    GradientFn,
     GradientResult,
+    LossWithAux,
     accumulate_gradients,
+    make_gradient_fn,
 )
 from diamond.compiler.step.global_batch import (
+    cache_cotangents,
     gather_over_mesh,
-    make_gradient_cached_loss,
+    make_cached_loss,
 )
 from diamond.compiler.step.local_loss import Loss, make_local_loss
 from diamond.compiler.step.model_variables import (
@@ -52,16 +56,16 @@ from diamond.compiler.step.model_variables import (
 )
 from diamond.compiler.step.task import (
     Batch,
-    Metrics,
     Params,
     Task,
     override_gather,
     split_aux,
 )
 from diamond.compiler.step.weighted_loss import add_weight_factor
+from diamond.dsl import vocabulary
 
 Residuals = dict[str, Any]
-_LossWithAux = tuple[jax.Array, tuple[Metrics, Variables]]
+PipelineFn = Callable[[Params, Variables, Batch], tuple[jax.Array, Params, Variables]]
 
 
 class ShardedModel(NamedTuple):
@@ -71,13 +75,13 @@ class ShardedModel(NamedTuple):
         axes: Manual mesh axes, outermost first.
         tensors: Shape and sharding of each parameter, in leaf order.
         task: Model and loss.
-        microbatches: Number of gradient accumulation steps.
+        num_microbatches: Number of gradient accumulation steps.
         remat: Name of the rematerialization policy.
         precision: Compute precision. With "bf16", ZeRO-3 gathers rounded parameters.
         groups: Device groups for tensor, sequence, expert and feature parallelism.
         zero: The ZeRO group, or None.
         compressed: Compressed replacement for ZeRO's reduce-scatter, or None.
-        scale: Loss factor that turns the sum of the devices' gradients into a mean.
+        loss_scale: Factor that turns the sum of the devices' gradients into a mean.
         loss: Local loss of the full parameters. None under pipeline parallelism.
         pipeline: `(params, variables, batch) -> (loss, gradients, variables)` under
             pipeline parallelism, otherwise None.
@@ -86,17 +90,15 @@ class ShardedModel(NamedTuple):
     axes: tuple[MeshAxis, ...]
     tensors: tuple[TensorSpec, ...]
     task: Task
-    microbatches: int
+    num_microbatches: int
     remat: str
     precision: str
     groups: ModelAxes
     zero: ZeroGroup | None
     compressed: CompressedReduceScatter | None
-    scale: float
+    loss_scale: float
     loss: Loss | None
-    pipeline: (
-        Callable[[Params, Variables, Batch], tuple[jax.Array, Params, Variables]] | None
-    )
+    pipeline: PipelineFn | None
 
     def to_owned(self, params: Params) -> Params:
         """Converts stored parameters to the owned layout, without communication."""
@@ -110,15 +112,20 @@ class ShardedModel(NamedTuple):
             return owned
         return self.zero.all_gather(owned)
 
+    def _to_full(self, params: Params) -> Params:
+        """Converts stored parameters to the full layout, all-gathering for ZeRO-3."""
+        if self.zero is None or self.zero.stage < 3:
+            return params
+        return self.zero.all_gather(params)
+
     def value_and_grad(
-        self, params: Params, variables: Variables, point: Params | None, batch: Batch
+        self, params: Params, variables: Variables, batch: Batch
     ) -> GradientResult:
         """Computes the local loss and the replica's gradient.
 
         Args:
             params: Parameters in the stored layout.
             variables: Non-parameter state such as batch statistics, or None.
-            point: Stale parameters to use instead of `params` (owned layout), or None.
             batch: This device's shard of the batch.
 
         Returns:
@@ -126,58 +133,37 @@ class ShardedModel(NamedTuple):
             or full if they still have to pass through `reduce_compressed`.
         """
         if self.task.weighted_loss is not None:
-            num_parts = self.microbatches * count_microbatches(self.axes)
-            batch = add_weight_factor(batch, self.axes, self.task, num_parts)
+            num_microbatches = self.num_microbatches * count_microbatches(self.axes)
+            batch = add_weight_factor(batch, self.axes, self.task, num_microbatches)
         if self.task.variables is not None:
             batch = add_example_indices(batch, self.axes)
-        if point is not None:
-            params = self.to_stored(point)
         if not self.task.gathers_batch:
             return self._sum_gradients(params, variables, batch)
         # The loss calls `gather_batch` to compare examples, e.g. a contrastive loss.
         axes = [axis.name for axis in find_tight_axes(self.axes)]
-        if self.microbatches == 1:
+        if self.num_microbatches == 1:
             with override_gather(lambda x: gather_over_mesh(x, axes)):
                 return self._sum_gradients(params, variables, batch)
         # A microbatch is compared with all others, so their outputs are needed first.
-        full_params = params
-        if self.zero is not None and self.zero.stage == 3:
-            full_params = self.zero.all_gather(params)
-        assert self.loss is not None
-        loss, batch = make_gradient_cached_loss(
-            self.loss,
-            functools.partial(self._scaled_loss, full_params),
+        gathered, batch = cache_cotangents(
+            functools.partial(self._scaled_loss, self._to_full(params)),
             variables,
             batch,
-            self.microbatches,
+            self.num_microbatches,
             axes,
             self.task.differentiable_gathers,
         )
-        return self._replace(loss=loss)._sum_gradients(params, variables, batch)
+        assert self.loss is not None
+        model = self._replace(loss=make_cached_loss(self.loss, gathered))
+        return model._sum_gradients(params, variables, batch)
 
     def _sum_gradients(
         self, params: Params, variables: Variables, batch: Batch
     ) -> GradientResult:
         """Reduces gradients over microbatches and over the replica's devices."""
-        zero = self.zero
-        grad_fn = self._microbatch_gradients
-        gathers_in_loss = zero is not None and zero.stage == 3 and not self.pipeline
-        if zero and gathers_in_loss:
-            grad_fn = functools.partial(self._zero_3_gradients, zero)
-        elif zero and zero.stage == 3:
-            # A pipeline stage uses its parameters at every tick, so gather them once.
-            params = zero.all_gather(params)
-        metrics, gradients, variables = accumulate_gradients(
-            grad_fn, params, variables, batch, self.microbatches
-        )
-        if zero and self.compressed is None:
-            if gathers_in_loss:
-                # Replicated parameters bypassed the gather, and thus its transpose.
-                gradients = zero.sum_unsharded(gradients)
-            elif zero.stage != 2:  # Stage 2 has already reduced each microbatch.
-                gradients = zero.reduce_scatter(gradients)
+        metrics, gradients, variables = self._accumulate(params, variables, batch)
         if self.groups.sequence is not None:
-            # Each device saw only some of the tokens. `scale` makes this sum a mean.
+            # Each device saw only some of the tokens. `loss_scale` makes this a mean.
             gradients = self.groups.sequence.sum(gradients)
         if self.groups.expert is not None:
             # Expert gradients are complete, because the all-to-all delivered the tokens
@@ -190,68 +176,94 @@ class ShardedModel(NamedTuple):
             gradients, variables = jax.lax.optimization_barrier((gradients, variables))
             variables = average_variables(variables, self.task.variables, self.axes)
             gradients, variables = jax.lax.optimization_barrier((gradients, variables))
-        return metrics, gradients, variables
+        return GradientResult(metrics, gradients, variables)
 
-    def _microbatch_gradients(
+    def _accumulate(
+        self, params: Params, variables: Variables, batch: Batch
+    ) -> GradientResult:
+        """Reduces gradients over microbatches and, if uncompressed, the ZeRO axis."""
+        zero = self.zero
+        inputs = variables, batch, self.num_microbatches
+        if zero and zero.stage == 3 and self.pipeline is None:
+            result = accumulate_gradients(self._make_zero_3_fn(zero), params, *inputs)
+            if self.compressed:
+                return result
+            # Replicated parameters bypassed the gather, and thus its transpose.
+            return result._replace(gradients=zero.sum_unsharded(result.gradients))
+        # A pipeline stage uses its parameters at every tick, so ZeRO-3 gathers once.
+        params = self._to_full(params)
+        result = accumulate_gradients(self._differentiate, params, *inputs)
+        # Stage 2 has already reduced each microbatch.
+        if zero is None or zero.stage == 2 or self.compressed:
+            return result
+        return result._replace(gradients=zero.reduce_scatter(result.gradients))
+
+    def _differentiate(
         self, params: Params, variables: Variables, batch: Batch
     ) -> GradientResult:
         """Differentiates one microbatch, given full parameters."""
-        if self.pipeline is not None:
-            loss, gradients, variables = self.pipeline(params, variables, batch)
-            metrics = {"loss": loss}
+        if self.pipeline is None:
+            result = make_gradient_fn(self._scaled_loss)(params, variables, batch)
         else:
-            grad_fn = jax.grad(self._scaled_loss, has_aux=True)
-            gradients, (metrics, variables) = grad_fn(params, variables, batch)
+            loss, gradients, variables = self.pipeline(params, variables, batch)
+            result = GradientResult({"loss": loss}, gradients, variables)
         if self.zero and self.zero.stage == 2 and self.compressed is None:
             # This sends more than stage 1, but the accumulator holds only shards.
-            gradients = self.zero.reduce_scatter(gradients)
-        return metrics, gradients, variables
+            return result._replace(gradients=self.zero.reduce_scatter(result.gradients))
+        return result
 
-    def _zero_3_gradients(
-        self, zero: ZeroGroup, shards: Params, variables: Variables, batch: Batch
-    ) -> GradientResult:
-        """Differentiates one microbatch, gathering the parameters inside the loss."""
+    def _make_zero_3_fn(self, zero: ZeroGroup) -> GradientFn:
+        """Returns a gradient function that gathers the parameters inside the loss."""
         gather = zero.all_gather_bf16 if self.precision == "bf16" else zero.all_gather
+        if self.compressed:
+            return functools.partial(self._differentiate_unreduced, zero, gather)
 
-        def loss_of_shards(shards: Params, *inputs: Any) -> _LossWithAux:
+        def loss(shards: Params, *inputs: Any) -> LossWithAux:
             return self._scaled_loss(gather(self._stop_frozen(shards)), *inputs)
 
-        if self.compressed is None:
-            # Autodiff inserts the reduce-scatter, as the transpose of the all-gather.
-            grad_fn = jax.grad(
-                zero.checkpoint(loss_of_shards, self.remat), has_aux=True
-            )
-            gradients, (metrics, variables) = grad_fn(shards, variables, batch)
-            return metrics, gradients, variables
+        # Autodiff inserts the reduce-scatter, as the transpose of the all-gather.
+        return make_gradient_fn(zero.checkpoint(loss, self.remat))
 
-        # A codec needs the local gradient before any reduction, so the gather must not
-        # be transposed. Differentiate with respect to `slots` instead: placeholders
-        # shaped like the full parameters, whose values are never read.
-        def loss_of_slots(slots: Params, shards: Params, *inputs: Any) -> _LossWithAux:
-            params = zero.all_gather_without_transpose(gather, shards, slots)
+    def _differentiate_unreduced(
+        self,
+        zero: ZeroGroup,
+        gather: Callable[[Params], Params],
+        shards: Params,
+        variables: Variables,
+        batch: Batch,
+    ) -> GradientResult:
+        """Differentiates one microbatch under ZeRO-3, and returns full gradients.
+
+        A codec needs the local gradient before any reduction, so the gather must not be
+        transposed. The gradient is instead taken with respect to placeholders shaped
+        like the full parameters, whose values are never read.
+        """
+
+        def loss(placeholders: Params, shards: Params, *inputs: Any) -> LossWithAux:
+            params = zero.all_gather_without_transpose(gather, shards, placeholders)
             return self._scaled_loss(params, *inputs)
 
         leaves, treedef = jax.tree.flatten(shards)
         # Undo only ZeRO's sharding; the other strategies still split the tensors.
         sizes = {axis.name: axis.size for axis in self.axes} | {zero.axis: 1}
-        slots = [
+        placeholders = [
             jnp.zeros(to_local_tensor(tensor, sizes).shape, leaf.dtype)
             for tensor, leaf in zip(self.tensors, leaves, strict=True)
         ]
-        grad_fn = jax.grad(zero.checkpoint(loss_of_slots, self.remat), has_aux=True)
-        gradients, (metrics, variables) = grad_fn(slots, shards, variables, batch)
-        return metrics, jax.tree.unflatten(treedef, gradients), variables
+        gradient_fn = make_gradient_fn(zero.checkpoint(loss, self.remat))
+        result = gradient_fn(placeholders, shards, variables, batch)
+        return result._replace(gradients=jax.tree.unflatten(treedef, result.gradients))
 
     def _scaled_loss(
         self, params: Params, variables: Variables, batch: Batch
-    ) -> _LossWithAux:
-        """Returns the loss times `scale`, with unscaled metrics and new variables."""
+    ) -> LossWithAux:
+        """Returns the scaled loss, with unscaled metrics and new variables."""
         assert self.loss is not None
         value, variables = self.loss(self._stop_frozen(params), variables, batch)
         loss, aux = split_aux(value)
         # Cast to the loss's dtype, so that counts and booleans can be averaged too.
         metrics = {name: jnp.asarray(x, loss.dtype) for name, x in aux.items()}
-        scaled = loss * self.scale if self.scale != 1 else loss
+        scaled = loss * self.loss_scale if self.loss_scale != 1 else loss
         return scaled, ({"loss": loss, **metrics}, variables)
 
     def _stop_frozen(self, params: Params) -> Params:
@@ -268,7 +280,7 @@ class ShardedModel(NamedTuple):
         if self.compressed is None:
             return {}
         dtype = jax.tree.leaves(params)[0].dtype
-        return {self.compressed.key: self.compressed.init(dtype)}
+        return {self.compressed.state_key: self.compressed.init(dtype)}
 
     def reduce_compressed(
         self, gradients: Params, residuals: Residuals
@@ -280,7 +292,7 @@ class ShardedModel(NamedTuple):
         """
         if self.compressed is None:
             return gradients, {}
-        key = self.compressed.key
+        key = self.compressed.state_key
         leaves, treedef = jax.tree.flatten(gradients)
         shards, residual = self.compressed.mean(leaves, residuals[key])
         return jax.tree.unflatten(treedef, shards), {key: residual}
@@ -290,7 +302,7 @@ def shard_model(
     axes: Sequence[MeshAxis],
     tensors: Sequence[TensorSpec],
     task: Task,
-    microbatches: int = 1,
+    num_microbatches: int = 1,
     remat: str = "none",
     precision: str = "fp32",
     seed: int = 0,
@@ -303,45 +315,49 @@ def shard_model(
         ValueError: If the task's model or loss does not support a strategy.
     """
     groups = find_model_axes(axes)
-    zero_groups = (make_zero_group(axis, tensors) for axis in axes)
-    zero = next((group for group in zero_groups if group is not None), None)
+    zero_axis = find_strategy_axis(axes, vocabulary.Zero)
+    zero = make_zero_group(zero_axis, tensors) if zero_axis else None
     compressed = make_compressed_reduce_scatter(axes, tensors, seed)
     # Devices in these groups see different examples or tokens, and their gradients are
     # summed. A compressed reduce-scatter already computes a mean.
     summing_groups = (None if compressed else zero, groups.sequence, groups.expert)
-    scale = 1 / math.prod(group.size for group in summing_groups if group)
-    stage_axis = find_pipeline_axis(axes)
-    if stage_axis is not None and task.gathers_batch:
-        raise ValueError(
-            f"`pipeline over {stage_axis.name}` does not support `gather_batch`, "
-            "because only the last stage computes the loss: use `zero`"
-        )
-    loss = pipeline = None
-    if stage_axis is None:
-        loss = make_local_loss(axes, groups, task)
-    elif task.pipeline_parts is None:
-        raise ValueError(
-            f"`pipeline over {stage_axis.name}` cannot combine a built-in model with "
-            "a user-defined loss: name the loss in the scheme, pass a user-defined "
-            "model too, or use `zero`"
-        )
-    else:
-        pooled_axes = find_pooled_axes(task, axes)
-        parts = task.pipeline_parts(groups, pooled_axes)
-        pipeline = pipeline_value_and_grad(stage_axis, parts, scale)
-        if pooled_axes:
-            pipeline = with_statistics_scope(pipeline, pooled_axes)
+    loss_scale = 1 / math.prod(group.size for group in summing_groups if group)
+    pipeline = _make_pipeline(axes, groups, task, loss_scale)
     return ShardedModel(
         axes=tuple(axes),
         tensors=tuple(tensors),
         task=task,
-        microbatches=microbatches,
+        num_microbatches=num_microbatches,
         remat=remat,
         precision=precision,
         groups=groups,
         zero=zero,
         compressed=compressed,
-        scale=scale,
-        loss=loss,
+        loss_scale=loss_scale,
+        loss=make_local_loss(axes, groups, task) if pipeline is None else None,
         pipeline=pipeline,
     )
+
+
+def _make_pipeline(
+    axes: Sequence[MeshAxis], groups: ModelAxes, task: Task, loss_scale: float
+) -> PipelineFn | None:
+    """Returns the pipelined gradient function, or None without a pipeline axis."""
+    axis = find_strategy_axis(axes, vocabulary.Pipeline)
+    if axis is None:
+        return None
+    if task.gathers_batch:
+        raise ValueError(
+            f"`pipeline over {axis.name}` does not support `gather_batch`, "
+            "because only the last stage computes the loss: use `zero`"
+        )
+    if task.pipeline_parts is None:
+        raise ValueError(
+            f"`pipeline over {axis.name}` cannot combine a built-in model with "
+            "a user-defined loss: name the loss in the scheme, pass a user-defined "
+            "model too, or use `zero`"
+        )
+    pooled_axes = find_pooled_axes(task, axes)
+    parts = task.pipeline_parts(groups, pooled_axes)
+    pipeline = pipeline_value_and_grad(axis, parts, loss_scale)
+    return with_statistics_scope(pipeline, pooled_axes) if pooled_axes else pipeline

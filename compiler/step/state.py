@@ -16,14 +16,16 @@ import numpy as np
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
-from diamond.compiler.parallelism.features import INPUTS_KEY, find_features_axis
+from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.parallelism.zero_compressed import is_compressed_zero
 from diamond.compiler.plan import Plan, TensorSpec
+from diamond.compiler.plan.axes import find_strategy_axis
 from diamond.compiler.plan.scopes import name_strategy_scope
 from diamond.compiler.step.bound_exchanges import BoundExchange
 from diamond.compiler.step.task import Params, Task
+from diamond.dsl import vocabulary
 
 Tree = Any
 
@@ -57,7 +59,9 @@ class State(NamedTuple):
     @property
     def arrays(self) -> "StateArrays":
         """The fields that a compiled step takes and returns."""
-        return StateArrays(*(getattr(self, name) for name in StateArrays._fields))
+        return StateArrays(
+            self.params, self.optimizer, self.rules, self.mixers, self.variables
+        )
 
 
 class StateArrays(NamedTuple):
@@ -86,7 +90,7 @@ def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> Repli
     rules, mixers = {}, {}
     for bound in exchanges:
         axis = bound.exchange.agreement.axis
-        loose_and_current = _in_mesh_order(plan, {axis, *plan.loose_axes})
+        loose_and_current = _sort_axes(plan, {axis, *plan.loose_axes})
         if bound.exchange.subject == "parameters":
             rule_axes = plan.loose_axes
             mixer_axes = loose_and_current
@@ -107,18 +111,18 @@ def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> Repli
     return ReplicaDims(plan.loose_axes, optimizer, rules, mixers)
 
 
-def _in_mesh_order(plan: Plan, names: set[str]) -> tuple[str, ...]:
+def _sort_axes(plan: Plan, names: set[str]) -> tuple[str, ...]:
     return tuple(axis.name for axis in plan.axes if axis.name in names)
 
 
-def add_dims(tree: Tree, count: int) -> Tree:
-    """Adds `count` leading dims of size 1 to each array."""
-    return jax.tree.map(lambda leaf: leaf.reshape((1,) * count + leaf.shape), tree)
+def add_dims(tree: Tree, num_dims: int) -> Tree:
+    """Adds `num_dims` leading dims of size 1 to each array."""
+    return jax.tree.map(lambda leaf: leaf.reshape((1,) * num_dims + leaf.shape), tree)
 
 
-def drop_dims(tree: Tree, count: int) -> Tree:
-    """Drops `count` leading dims of size 1 of each array."""
-    return jax.tree.map(lambda leaf: leaf.reshape(leaf.shape[count:]), tree)
+def drop_dims(tree: Tree, num_dims: int) -> Tree:
+    """Drops `num_dims` leading dims of size 1 of each array."""
+    return jax.tree.map(lambda leaf: leaf.reshape(leaf.shape[num_dims:]), tree)
 
 
 class ArraySpecs(NamedTuple):
@@ -174,49 +178,57 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     params = task.abstract_params()
     # ZeRO-1/2 updates shards, but stores the gathered parameters between steps.
     stored = [drop_gathered_axes(tensor, plan.axes) for tensor in plan.tensors]
-
-    def like_params(leading: Sequence[str], tensors: Sequence[TensorSpec]) -> Params:
-        specs = [
-            PartitionSpec(*leading, *(axes or None for axes in tensor.cuts))
-            for tensor in tensors
-        ]
-        return jax.tree.unflatten(jax.tree.structure(params), specs)
-
-    # Optimizer moments are sharded like their parameters. Under a parameter server they
-    # belong to one flat shard instead, so only the replica dims are sharded.
-    optimizer: Any = PartitionSpec(*replica_dims.optimizer)
-    is_sharded = any(tensor.cuts for tensor in plan.tensors)
-    if is_sharded and replica_dims.optimizer == replica_dims.params:
-        opt_state = jax.eval_shape(task.optimizer.init, params)
-        labels = like_params(replica_dims.optimizer, plan.tensors)
-        optimizer = label_param_arrays(opt_state, labels, optimizer)
-
     batch_axes = tuple(axis.name for axis in plan.axes if axis.splits_batch)
     token_axes = tuple(axis.name for axis in plan.axes if axis.splits_tokens)
     batch = PartitionSpec(batch_axes or None)
     if token_axes:
         batch = PartitionSpec(batch_axes or None, token_axes)
-    features = find_features_axis(plan.axes)
+    features = find_strategy_axis(plan.axes, vocabulary.Features)
     ensemble = find_ensemble_axis(plan.axes)
     ensemble_axes = (ensemble.name,) if ensemble else ()
     eval_axes = tuple(name for name in batch_axes if name not in ensemble_axes) or None
     feature_axes = (features.name,) if features else ()
     return ArraySpecs(
         state=StateArrays(
-            like_params(replica_dims.params, stored),
-            optimizer,
+            _make_param_specs(params, replica_dims.params, stored),
+            _make_optimizer_specs(plan, replica_dims, task, params),
             {key: PartitionSpec(*axes) for key, axes in replica_dims.rules.items()},
             {key: PartitionSpec(*axes) for key, axes in replica_dims.mixers.items()},
             PartitionSpec(*replica_dims.params),
         ),
-        owned=like_params(replica_dims.params, plan.tensors),
-        one_replica=like_params(ensemble_axes, stored),
+        owned=_make_param_specs(params, replica_dims.params, plan.tensors),
+        one_replica=_make_param_specs(params, ensemble_axes, stored),
         one_replica_variables=PartitionSpec(*ensemble_axes),
-        per_replica=like_params(plan.replica_axes, stored),
+        per_replica=_make_param_specs(params, plan.replica_axes, stored),
         batch=batch,
         inputs=PartitionSpec(batch_axes or None, features.name) if features else batch,
-        metrics=PartitionSpec(*_in_mesh_order(plan, {*batch_axes, *token_axes})),
+        metrics=PartitionSpec(*_sort_axes(plan, {*batch_axes, *token_axes})),
         eval_batch=PartitionSpec(eval_axes),
         # As in training, a device receives only its assigned feature columns.
         eval_inputs=PartitionSpec(eval_axes, *feature_axes),
     )
+
+
+def _make_param_specs(
+    params: Params, leading_axes: Sequence[str], tensors: Sequence[TensorSpec]
+) -> Params:
+    """Returns the specs of `tensors` with replica dims, structured like `params`."""
+    specs = [
+        PartitionSpec(*leading_axes, *(axes or None for axes in tensor.cuts))
+        for tensor in tensors
+    ]
+    return jax.tree.unflatten(jax.tree.structure(params), specs)
+
+
+def _make_optimizer_specs(
+    plan: Plan, replica_dims: ReplicaDims, task: Task, params: Params
+) -> Tree:
+    # Optimizer moments are sharded like their parameters. Under a parameter server they
+    # belong to one flat shard instead, so only the replica dims are sharded.
+    replica_spec = PartitionSpec(*replica_dims.optimizer)
+    has_server = replica_dims.optimizer != replica_dims.params
+    if has_server or not any(tensor.cuts for tensor in plan.tensors):
+        return replica_spec
+    opt_state = jax.eval_shape(task.optimizer.init, params)
+    param_specs = _make_param_specs(params, replica_dims.optimizer, plan.tensors)
+    return label_param_arrays(opt_state, param_specs, default=replica_spec)

@@ -52,7 +52,7 @@ def pop_weight_factor(batch: Batch) -> tuple[jax.Array, Batch]:
 
 
 def add_weight_factor(
-    batch: Batch, axes: Sequence[MeshAxis], task: Task, microbatches: int
+    batch: Batch, axes: Sequence[MeshAxis], task: Task, num_microbatches: int
 ) -> Batch:
     """Returns the batch with the factor K/W attached. Must run inside `shard_map`.
 
@@ -60,7 +60,7 @@ def add_weight_factor(
         batch: This device's shard of the batch.
         axes: Mesh axes, outermost first.
         task: A task whose `weighted_loss` is set.
-        microbatches: Number of microbatches that each device splits its shard into.
+        num_microbatches: Number of microbatches that each device splits its shard into.
     """
     assert task.weighted_loss is not None
     # The weight does not depend on the parameters, so zeros will do. XLA removes the
@@ -68,7 +68,7 @@ def add_weight_factor(
     zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), task.abstract_params())
     mean = task.weighted_loss(zeros, batch)
     weight = mean.weight.astype(mean.sum.dtype)
-    num_parts = microbatches
+    num_parts = num_microbatches
     for axis in reversed(axes):
         # Replicas along a loose axis (e.g. local SGD) train independently, so each
         # normalizes by the weight of its local batch.

@@ -14,7 +14,8 @@ import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.plan import MeshAxis, TensorSpec
-from diamond.compiler.plan.scopes import SCOPE
+from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.compiler.step.task import Params, Task
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.tables import term_name
@@ -51,16 +52,16 @@ class XlaPartition(NamedTuple):
         """
         manual_axes = frozenset(mesh.axis_names) - {self.axis}
 
-        def constrained(params: Params, *arguments: Any) -> tuple[Any, Params]:
+        def constrained_body(params: Params, *arguments: Any) -> tuple[Any, Params]:
             with jax.named_scope(f"{SCOPE}{self.name}"):
                 params = self._constrain(params, mesh, manual_axes)
                 metrics, gradients = body(params, *arguments)
                 return metrics, self._constrain(gradients, mesh, manual_axes)
 
         if not manual_axes:
-            return constrained
+            return constrained_body
         return jax.shard_map(
-            constrained,
+            constrained_body,
             mesh=mesh,
             in_specs=in_specs,
             out_specs=out_specs,
@@ -97,8 +98,7 @@ def find_partition(
         ValueError: If delegation is needed, but another strategy also shards the model
             or the model has non-parameter variables.
     """
-    tensor_axes = (a for a in axes if isinstance(a.strategy, vocabulary.Tensor))
-    axis = next((a for a in tensor_axes if a.size > 1), None)
+    axis = find_strategy_axis(axes, vocabulary.Tensor)
     if axis is None or task.sharded_loss or task.pipeline_parts:
         return None
     cause = f"`tensor over {axis.name}` uses XLA's partitioner for user-defined models"
@@ -113,11 +113,11 @@ def find_partition(
             f"{cause}, which rules out batch statistics, dropout and other "
             "non-parameter variables: use `zero`"
         )
-    specs = tuple(_partition_spec(tensor) for tensor in tensors)
-    return XlaPartition(axis.name, specs, f"{axis.name}.{term_name(axis.strategy)}")
+    specs = tuple(_make_partition_spec(tensor) for tensor in tensors)
+    return XlaPartition(axis.name, specs, name_strategy_scope(axis))
 
 
-def _partition_spec(tensor: TensorSpec) -> PartitionSpec:
+def _make_partition_spec(tensor: TensorSpec) -> PartitionSpec:
     axes_per_dim = tensor.cuts or ((),) * len(tensor.shape)
     # The tensor axis is the only one that shards parameters, so a dim has at most one.
     return PartitionSpec(*(axes[0] if axes else None for axes in axes_per_dim))

@@ -21,7 +21,7 @@ def file_map() -> str:
     """Returns the page.
 
     Example:
-        >>> "wire_lane.py" in file_map()
+        >>> "split_step.py" in file_map()
         True
     """
     return "\n".join([HEAD, *_lines()])

@@ -43,7 +43,7 @@ SAVED_FIELD_NAMES: dict[type, dict[str, str]] = {
     StreamingState: {"pending_mean": "moved", "snapshot": "sent"},
     TernaryState: {"num_rounds": "uses"},
     TopKState: {"residual": "lost"},
-    ZeroCodecState: {"num_rounds": "uses"},
+    ZeroCodecState: {"residuals": "worker", "num_rounds": "uses"},
     # States of the NumPy reference engine.
     ReferenceState: {"zero_residuals": "scattered"},
     dgc.DgcState: {"residual": "total"},

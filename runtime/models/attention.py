@@ -150,7 +150,7 @@ def causal_attention(
     # Move heads before tokens once, so all products and gradients share one layout.
     q, k, v = (jnp.swapaxes(x, 1, 2) for x in (q / math.sqrt(head_dim), k, v))
     if q.shape[1] != k.shape[1]:  # A group dim of size 1 would only slow XLA down.
-        q = split_heads(q, kv_heads=k.shape[1], dim=1)
+        q = split_heads(q, num_kv_heads=k.shape[1], dim=1)
     scores = fp32_einsum("bh...qd,bhkd->bh...qk", q, k)
     is_visible: Any = np.tril(np.ones((num_tokens, num_tokens), bool))
     if window is not None:

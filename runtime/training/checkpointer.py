@@ -246,7 +246,7 @@ def _restart_exchanges(engine: Engine, state: Any, prefixes: set[str]) -> Any:
     average = state.average
     averager = engine.executables.average
     if averager is not None and any(p.startswith("average/") for p in prefixes):
-        average = averager.start(arrays.params)
+        average = averager.init(arrays.params)
     return State(state.step, *arrays, average)
 
 

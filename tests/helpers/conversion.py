@@ -122,7 +122,7 @@ def _lost(pair: Pair, reference: ReferenceState) -> dict[str, Any]:
     sizes = tuple(axis.size for axis in plan.axes)
     worker = tuple(
         None if like is None else each.reshape(*sizes, -1)
-        for each, like in zip(stacked, fresh.worker, strict=True)
+        for each, like in zip(stacked, fresh.residuals, strict=True)
     )
     num_rounds = fresh.num_rounds and np.full(sizes, reference.step, np.uint32)
     return {key: type(fresh)(worker, num_rounds)}

@@ -87,22 +87,21 @@ class DeviceGroup:
 
     def all_to_all(self, x: jax.Array, split_dim: int, concat_dim: int) -> jax.Array:
         """Reshards `x`: `split_dim` shrinks and `concat_dim` grows by `size` times."""
-
-        def send(array: jax.Array, split: int, concat: int) -> jax.Array:
-            def collective(bits: jax.Array) -> Any:
-                return jax.lax.all_to_all(bits, self.axis, split, concat, tiled=True)
-
-            with jax.named_scope(self.scope):
-                return move_as_bits(collective, array)
-
         # The bitcast in `move_as_bits` has no gradient, so the VJP is spelled out.
-        reshard = custom_vjp(lambda x: send(x, split_dim, concat_dim))
+        reshard = custom_vjp(lambda x: self._reshard(x, split_dim, concat_dim))
         reshard.defvjp(
-            lambda x: (send(x, split_dim, concat_dim), None),
-            lambda _, g: (send(g, concat_dim, split_dim),),
+            lambda x: (self._reshard(x, split_dim, concat_dim), None),
+            lambda _, g: (self._reshard(g, concat_dim, split_dim),),
         )
         y: jax.Array = checkpoint_name(reshard(x), COLLECTIVE_OUTPUT)
         return y
+
+    def _reshard(self, x: jax.Array, split_dim: int, concat_dim: int) -> jax.Array:
+        def send(x: jax.Array) -> Any:
+            return jax.lax.all_to_all(x, self.axis, split_dim, concat_dim, tiled=True)
+
+        with jax.named_scope(self.scope):
+            return move_as_bits(send, x)
 
     def _sum_in_fp32(self, x: jax.Array) -> jax.Array:
         total: jax.Array = self.sum(widen_to_fp32(x))

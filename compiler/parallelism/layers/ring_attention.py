@@ -53,7 +53,7 @@ class KeyValue(NamedTuple):
     k: jax.Array
     v: jax.Array
 
-    def halve(self) -> tuple["KeyValue", "KeyValue"]:
+    def split_chunks(self) -> tuple["KeyValue", "KeyValue"]:
         """Returns the early and the late chunk."""
         k_early, k_late = jnp.split(self.k, 2, axis=1)
         v_early, v_late = jnp.split(self.v, 2, axis=1)
@@ -89,7 +89,7 @@ class QueryResiduals(NamedTuple):
     d_out: jax.Array
     delta: jax.Array
 
-    def halve(self) -> tuple["QueryResiduals", "QueryResiduals"]:
+    def split_chunks(self) -> tuple["QueryResiduals", "QueryResiduals"]:
         """Returns the early and the late chunk."""
         q_early, q_late = jnp.split(self.q, 2, axis=1)
         d_out_early, d_out_late = jnp.split(self.d_out, 2, axis=1)
@@ -99,9 +99,9 @@ class QueryResiduals(NamedTuple):
         return early, QueryResiduals(q_late, lse_late, d_out_late, delta_late)
 
 
-def split_heads(x: jax.Array, kv_heads: int, dim: int) -> jax.Array:
+def split_heads(x: jax.Array, num_kv_heads: int, dim: int) -> jax.Array:
     """Reshapes the query-head dim `dim` to `[kv_heads, heads / kv_heads]`."""
-    return x.reshape(*x.shape[:dim], kv_heads, -1, *x.shape[dim + 1 :])
+    return x.reshape(*x.shape[:dim], num_kv_heads, -1, *x.shape[dim + 1 :])
 
 
 def attend_chunk(
@@ -118,7 +118,7 @@ def attend_chunk(
     scores = _compute_scores(q, k, is_causal)
     max_score = jnp.max(scores, axis=-1)
     weights = jnp.exp(scores - max_score[..., None])
-    grouped = _split_groups(weights.astype(v.dtype), v, dim=1)
+    grouped = _group_heads(weights.astype(v.dtype), v, dim=1)
     numerator = _einsum("bh...qk,bkhd->bh...qd", grouped, v)
     numerator = numerator.reshape(*max_score.shape, v.shape[3])
     return SoftmaxSums(max_score, jnp.sum(weights, axis=-1), numerator)
@@ -128,11 +128,11 @@ def merge_sums(first: SoftmaxSums, second: SoftmaxSums) -> SoftmaxSums:
     """Combines partial sums of the same tokens over two sets of keys."""
     max_score = jnp.maximum(first.max_score, second.max_score)
     # Rescale both sides to the common maximum. The factors are at most 1.
-    scale1 = jnp.exp(first.max_score - max_score)
-    scale2 = jnp.exp(second.max_score - max_score)
-    numerator = first.numerator * scale1[..., None]
-    numerator += second.numerator * scale2[..., None]
-    denominator = first.denominator * scale1 + second.denominator * scale2
+    first_scale = jnp.exp(first.max_score - max_score)
+    second_scale = jnp.exp(second.max_score - max_score)
+    numerator = first.numerator * first_scale[..., None]
+    numerator += second.numerator * second_scale[..., None]
+    denominator = first.denominator * first_scale + second.denominator * second_scale
     return SoftmaxSums(max_score, denominator, numerator)
 
 
@@ -143,10 +143,10 @@ def attend_chunk_vjp(
     q, lse, d_out, delta = residuals
     # The saved log-sum-exp covers all keys, so these weights are already normalized.
     weights = jnp.exp(_compute_scores(q, k, is_causal) - lse[..., None])
-    weights = _split_groups(weights, k, dim=1)
-    delta = _split_groups(delta, k, dim=1)
-    grouped_q = _split_groups(q, k, dim=2)
-    d_out = _split_groups(d_out, k, dim=2)
+    weights = _group_heads(weights, k, dim=1)
+    delta = _group_heads(delta, k, dim=1)
+    grouped_q = _group_heads(q, k, dim=2)
+    d_out = _group_heads(d_out, k, dim=2)
     dv = _einsum("bh...qk,bqh...d->bkhd", weights.astype(d_out.dtype), d_out)
     d_weights = _einsum("bqh...d,bkhd->bh...qk", d_out, v)
     # This is the softmax VJP, as `delta` equals sum(weights * d_weights) over all keys.
@@ -158,21 +158,21 @@ def attend_chunk_vjp(
 
 def _compute_scores(q: jax.Array, k: jax.Array, is_causal: bool) -> jax.Array:
     """Returns the attention logits, `[examples, heads, query tokens, key tokens]`."""
-    examples, tokens, heads, _ = q.shape
-    scores = _einsum("bqh...d,bkhd->bh...qk", _split_groups(q, k, dim=2), k)
-    scores = scores.reshape(examples, heads, tokens, -1)
+    num_examples, num_tokens, num_heads, _ = q.shape
+    scores = _einsum("bqh...d,bkhd->bh...qk", _group_heads(q, k, dim=2), k)
+    scores = scores.reshape(num_examples, num_heads, num_tokens, -1)
     if not is_causal:
         return scores
-    return jnp.where(np.tril(np.ones((tokens, tokens), bool)), scores, -jnp.inf)
+    return jnp.where(np.tril(np.ones((num_tokens, num_tokens), bool)), scores, -jnp.inf)
 
 
-def _split_groups(x: jax.Array, keys: jax.Array, dim: int) -> jax.Array:
+def _group_heads(x: jax.Array, keys: jax.Array, dim: int) -> jax.Array:
     """Applies `split_heads` only if query heads share key heads.
 
     A group dim of size 1 causes copies on XLA's CPU backend, and 50% more memory use.
     """
-    kv_heads = keys.shape[2]
-    return x if x.shape[dim] == kv_heads else split_heads(x, kv_heads, dim)
+    num_kv_heads = keys.shape[2]
+    return x if x.shape[dim] == num_kv_heads else split_heads(x, num_kv_heads, dim)
 
 
 def _einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
@@ -222,7 +222,7 @@ def _forward(
     # Start with the local keys, the only ones that need a mask.
     q_early, q_late = jnp.split(_scale_by_head_dim(q), 2, axis=1)
     local_kv = KeyValue(k, v)
-    kv_early, kv_late = local_kv.halve()
+    kv_early, kv_late = local_kv.split_chunks()
     early = attend_chunk(q_early, *kv_early, is_causal=True)
     late = attend_chunk(q_late, *kv_early)
     late = merge_sums(late, attend_chunk(q_late, *kv_late, is_causal=True))
@@ -231,7 +231,7 @@ def _forward(
         """Receives the keys of device `rank - hop` and adds them to the sums."""
         early, late, kv = carry
         kv = ring.shift(kv)
-        kv_early, kv_late = kv.halve()
+        kv_early, kv_late = kv.split_chunks()
         late = merge_sums(late, attend_chunk(q_late, *kv_early))
         # The second product is of the early chunks if the keys come from a lower rank,
         # and of the late chunks otherwise. Selecting operands avoids computing both.
@@ -260,11 +260,13 @@ def _backward(
     # values, and keeps the ones received in the forward pass in memory.
     (q, k, v, out, lse), d_out = jax.lax.optimization_barrier((residuals, d_out))
     delta = jnp.sum(widen_to_fp32(out) * widen_to_fp32(d_out), axis=-1).swapaxes(1, 2)
-    early, late = QueryResiduals(_scale_by_head_dim(q), lse, d_out, delta).halve()
+    early, late = QueryResiduals(
+        _scale_by_head_dim(q), lse, d_out, delta
+    ).split_chunks()
 
     # The local keys contribute the same three products as in the forward pass.
     local_kv = KeyValue(k, v)
-    kv_early, kv_late = local_kv.halve()
+    kv_early, kv_late = local_kv.split_chunks()
     dq_early, dkv_early = attend_chunk_vjp(early, *kv_early, is_causal=True)
     dq, dkv = attend_chunk_vjp(late, *kv_early)
     dq_late, dkv_late = attend_chunk_vjp(late, *kv_late, is_causal=True)
@@ -275,7 +277,7 @@ def _backward(
         grads, kv = carry
         kv = ring.shift(kv)
         use_early = hop <= ring.rank
-        kv_early, kv_late = kv.halve()
+        kv_early, kv_late = kv.split_chunks()
         dq, dkv = attend_chunk_vjp(late, *kv_early)
         queries, kv_chunk = _where(use_early, (early, kv_early), (late, kv_late))
         chunk_grads = attend_chunk_vjp(queries, *kv_chunk)

@@ -46,7 +46,7 @@ def vmap_over_blocks(
         >>> float(updates["blocks"]["bias"].sum())  # Biases are not decayed.
         6.0
     """
-    names = [str(index) for index in range(num_blocks)]
+    block_names = [str(index) for index in range(num_blocks)]
 
     def expand_blocks(tree: Tree) -> Tree:
         """Repeats a single block under the name of every block."""
@@ -55,18 +55,18 @@ def vmap_over_blocks(
             block = optax.MaskedNode()
         elif not isinstance(block, dict):
             return tree  # One `MaskedNode` already covers all blocks.
-        return {**tree, BLOCKS: dict.fromkeys(names, block)}
+        return {**tree, BLOCKS: dict.fromkeys(block_names, block)}
 
     def collapse_blocks(tree: Tree) -> Tree:
         """Inverts `expand_blocks`. The discarded duplicates become dead code."""
         if not isinstance(tree[BLOCKS], dict):
             return tree
-        block = tree[BLOCKS][names[0]]
+        block = tree[BLOCKS][block_names[0]]
         return {**tree, BLOCKS: block if isinstance(block, dict) else _MaskedPerBlock()}
 
     def find_state_axes(state: Tree, params: Tree) -> Tree:
         # State that belongs to no parameter, such as a step count, is not mapped.
-        return map_param_trees(_vmap_axes, state, params, lambda _: None)
+        return map_param_trees(_make_vmap_axes, state, params, lambda _: None)
 
     def init_block(params: Tree) -> Tree:
         """Initializes the state for one entry of the stack. Runs under `vmap`."""
@@ -88,12 +88,12 @@ def vmap_over_blocks(
         # Trace one block first, since `out_axes` needs the structure of the state.
         block_state = jax.eval_shape(lambda p: init_block(_take_first_block(p)), params)
         state_axes = find_state_axes(block_state, params)
-        return jax.vmap(init_block, (_vmap_axes(params),), state_axes)(params)
+        return jax.vmap(init_block, (_make_vmap_axes(params),), state_axes)(params)
 
     def update(gradients: Tree, state: Tree, params: Tree) -> Tree:
         if not isinstance(gradients, dict):
             return optimizer.update(gradients, state, params)
-        param_axes = _vmap_axes(gradients)
+        param_axes = _make_vmap_axes(gradients)
         state_axes = find_state_axes(state, gradients)
         in_axes = (param_axes, state_axes, param_axes)
         update_stack = jax.vmap(update_block, in_axes, (param_axes, state_axes))
@@ -119,6 +119,6 @@ def _take_first_block(params: Tree) -> Tree:
     return {**params, BLOCKS: jax.tree.map(lambda leaf: leaf[0], params[BLOCKS])}
 
 
-def _vmap_axes(tree: Tree) -> dict[str, int | None]:
+def _make_vmap_axes(tree: Tree) -> dict[str, int | None]:
     """Returns `vmap` axes that map over the blocks and broadcast everything else."""
     return {name: 0 if name == BLOCKS else None for name in tree}

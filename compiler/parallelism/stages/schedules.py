@@ -7,7 +7,7 @@ optimizer update, so all compute the same gradient. They differ in memory use an
 bubble, the fraction of time that a stage is idle if all operations take equally long.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from diamond.compiler.parallelism.stages.table import (
     Column,
@@ -22,7 +22,7 @@ from diamond.compiler.parallelism.stages.table import (
 from diamond.dsl import vocabulary
 
 
-def gpipe(stages: int, microbatches: int) -> ScheduleTable:
+def gpipe(num_stages: int, num_microbatches: int) -> ScheduleTable:
     """Schedules all forward passes, then all backward passes in reverse order.
 
     The bubble is (S-1)/(M+S-1), and every stage stores all M inputs.
@@ -32,16 +32,18 @@ def gpipe(stages: int, microbatches: int) -> ScheduleTable:
         parallelism", arXiv 1811.06965, 2018.
 
     Example:
-        >>> table = gpipe(stages=2, microbatches=3)
+        >>> table = gpipe(num_stages=2, num_microbatches=3)
         >>> table.bubble, table.max_live_inputs(0)
         (0.25, 3)
     """
-    forwards = [Work("F", m) for m in range(microbatches)]
-    backwards = [Work("B", m) for m in reversed(range(microbatches))]
-    return schedule_work([forwards + backwards] * stages, microbatches, chunks=1)
+    forwards = [Work("F", m) for m in range(num_microbatches)]
+    backwards = [Work("B", m) for m in reversed(range(num_microbatches))]
+    return schedule_work(
+        [forwards + backwards] * num_stages, num_microbatches, num_chunks=1
+    )
 
 
-def one_f_one_b(stages: int, microbatches: int) -> ScheduleTable:
+def one_f_one_b(num_stages: int, num_microbatches: int) -> ScheduleTable:
     """Schedules each backward pass as early as possible (PipeDream-Flush).
 
     Stage s runs S-1-s warmup forwards and then alternates F and B. The bubble is the
@@ -52,51 +54,58 @@ def one_f_one_b(stages: int, microbatches: int) -> ScheduleTable:
         arXiv 2006.09503, 2020.
 
     Example:
-        >>> table = one_f_one_b(stages=2, microbatches=4)
+        >>> table = one_f_one_b(num_stages=2, num_microbatches=4)
         >>> table.bubble, table.max_live_inputs(0), table.max_live_inputs(1)
         (0.2, 2, 1)
     """
-    return schedule_work(_order_1f1b(stages, microbatches), microbatches, chunks=1)
+    return schedule_work(
+        _order_1f1b(num_stages, num_microbatches), num_microbatches, num_chunks=1
+    )
 
 
-def interleaved(stages: int, microbatches: int, chunks: int) -> ScheduleTable:
-    """Schedules 1F1B with v = `chunks` non-adjacent chunks of blocks per stage.
+def interleaved(
+    num_stages: int, num_microbatches: int, num_chunks: int
+) -> ScheduleTable:
+    """Schedules 1F1B with v = `num_chunks` non-adjacent chunks of blocks per stage.
 
     Stage s holds the chunks s, s+S, s+2S, ... Operations are v times shorter, which
     reduces the bubble to (S-1)/(vM+S-1). In return, activations are sent v times as
     often and somewhat more of them are stored.
 
     Raises:
-        ValueError: If `microbatches` is not a multiple of `stages`.
+        ValueError: If `num_microbatches` is not a multiple of `num_stages`.
 
     References:
         Narayanan et al., "Efficient large-scale language model training on GPU clusters
         using Megatron-LM", arXiv 2104.04473, 2021, section 2.2.
 
     Example:
-        >>> interleaved(stages=2, microbatches=4, chunks=2).bubble == 1 / 9
+        >>> interleaved(num_stages=2, num_microbatches=4, num_chunks=2).bubble == 1 / 9
         True
     """
-    if microbatches % stages:
+    if num_microbatches % num_stages:
         raise ValueError(
-            f"{microbatches} microbatches are not a multiple of {stages} stages"
+            f"{num_microbatches} microbatches are not a multiple of {num_stages} stages"
         )
     # A group of S microbatches passes through all chunks before the next group starts.
     forwards = [
         Work("F", microbatch, chunk)
-        for start in range(0, microbatches, stages)
-        for chunk in range(chunks)
-        for microbatch in range(start, start + stages)
+        for start in range(0, num_microbatches, num_stages)
+        for chunk in range(num_chunks)
+        for microbatch in range(start, start + num_stages)
     ]
-    backwards = [Work("B", f.microbatch, chunks - 1 - f.chunk) for f in forwards]
+    backwards = [Work("B", f.microbatch, num_chunks - 1 - f.chunk) for f in forwards]
     # Warmup covers the first group's trip to the last chunk, plus the round trip from
     # stage s to the last stage.
-    warmups = [(chunks - 1) * stages + 2 * (stages - 1 - s) for s in range(stages)]
-    orders = [_alternate(forwards, backwards, num_warmup) for num_warmup in warmups]
-    return schedule_work(orders, microbatches, chunks)
+    num_warmup = (num_chunks - 1) * num_stages
+    orders = [
+        _alternate(forwards, backwards, num_warmup + 2 * (num_stages - 1 - s))
+        for s in range(num_stages)
+    ]
+    return schedule_work(orders, num_microbatches, num_chunks)
 
 
-def zero_bubble(stages: int, microbatches: int) -> ScheduleTable:
+def zero_bubble(num_stages: int, num_microbatches: int) -> ScheduleTable:
     """Schedules 1F1B and fills idle ticks with deferred weight gradients (ZB-H1).
 
     B computes only the input gradient, which the previous stage waits for. The weight
@@ -108,39 +117,46 @@ def zero_bubble(stages: int, microbatches: int) -> ScheduleTable:
         section 2.1. We omit the paper's post-update validation.
 
     Example:
-        >>> table = zero_bubble(stages=2, microbatches=4)
+        >>> table = zero_bubble(num_stages=2, num_microbatches=4)
         >>> table.bubble == 1 / 13, table.max_live_inputs(1)
         (True, 2)
     """
-    orders = _order_1f1b(stages, microbatches)
+    orders = _order_1f1b(num_stages, num_microbatches)
     deferred: list[list[Work]] = [[] for _ in orders]
     done: WorkKeys = set()
-
-    def pop_next(stage: int) -> Work | None:
-        """Dequeues the stage's next F or B if it can run, otherwise a deferred W."""
-        order = orders[stage]
-        if order and is_ready(order[0], stage, stages, chunks=1, done=done):
-            if order[0].kind == "B":
-                deferred[stage].append(Work("W", order[0].microbatch))
-                return order.pop(0)
-            # A microbatch is stored from F until W. Stay within 1F1B's peak of S.
-            kinds = [kind for kind, _, position in done if position == stage]
-            if kinds.count("F") - kinds.count("W") < stages:
-                return order.pop(0)
-        return deferred[stage].pop(0) if deferred[stage] else None
-
     ticks: list[Column] = []
     while any(orders) or any(deferred):
-        ticks.append(tuple(pop_next(stage) for stage in range(stages)))
-        done |= collect_work_keys(ticks[-1], stages)
-    return ScheduleTable(stages, microbatches, chunks=1, ticks=tuple(ticks))
+        column = tuple(
+            _pop_next_work(orders[stage], deferred[stage], stage, num_stages, done)
+            for stage in range(num_stages)
+        )
+        done |= collect_work_keys(column)
+        ticks.append(column)
+    return ScheduleTable(num_stages, num_microbatches, num_chunks=1, ticks=tuple(ticks))
 
 
-def _order_1f1b(stages: int, microbatches: int) -> list[list[Work]]:
+def _pop_next_work(
+    order: list[Work], deferred: list[Work], stage: int, num_stages: int, done: WorkKeys
+) -> Work | None:
+    """Dequeues a stage's next F or B if it can run, otherwise a deferred W."""
+    if order and is_ready(order[0], stage, num_stages, num_chunks=1, done=done):
+        if order[0].kind == "B":
+            deferred.append(Work("W", order[0].microbatch))
+            return order.pop(0)
+        # A microbatch is stored from F until W. Stay within 1F1B's peak of S.
+        kinds = [kind for kind, _, position in done if position == stage]
+        if kinds.count("F") - kinds.count("W") < num_stages:
+            return order.pop(0)
+    return deferred.pop(0) if deferred else None
+
+
+def _order_1f1b(num_stages: int, num_microbatches: int) -> list[list[Work]]:
     """Returns each stage's operations in 1F1B order."""
-    forwards = [Work("F", m) for m in range(microbatches)]
-    backwards = [Work("B", m) for m in range(microbatches)]
-    return [_alternate(forwards, backwards, stages - 1 - s) for s in range(stages)]
+    forwards = [Work("F", m) for m in range(num_microbatches)]
+    backwards = [Work("B", m) for m in range(num_microbatches)]
+    return [
+        _alternate(forwards, backwards, num_stages - 1 - s) for s in range(num_stages)
+    ]
 
 
 def _alternate(
@@ -152,16 +168,14 @@ def _alternate(
     return [*forwards[:num_warmup], *steady_state, *backwards[len(pairs) :]]
 
 
-# Builders by schedule name. Each takes (stages, microbatches, chunks).
-SCHEDULES: dict[str, Callable[[int, int, int], ScheduleTable]] = {
-    "gpipe": lambda stages, microbatches, _: gpipe(stages, microbatches),
-    "one_f_one_b": lambda stages, microbatches, _: one_f_one_b(stages, microbatches),
-    "interleaved": interleaved,
-    "zero_bubble": lambda stages, microbatches, _: zero_bubble(stages, microbatches),
+SINGLE_CHUNK_SCHEDULES = {
+    "gpipe": gpipe,
+    "one_f_one_b": one_f_one_b,
+    "zero_bubble": zero_bubble,
 }
 
 
-def make_table(config: vocabulary.Pipeline, stages: int) -> ScheduleTable:
+def make_table(config: vocabulary.Pipeline, num_stages: int) -> ScheduleTable:
     """Builds and verifies the schedule that a `pipeline` strategy specifies.
 
     Raises:
@@ -169,11 +183,15 @@ def make_table(config: vocabulary.Pipeline, stages: int) -> ScheduleTable:
             microbatches.
 
     Example:
-        >>> make_table(vocabulary.Pipeline("gpipe", microbatches=3), stages=2).bubble
+        >>> config = vocabulary.Pipeline("gpipe", microbatches=3)
+        >>> make_table(config, num_stages=2).bubble
         0.25
     """
-    table = SCHEDULES[config.schedule](stages, config.microbatches, config.chunks)
-    if table.chunks != config.chunks:
+    if config.schedule == "interleaved":
+        table = interleaved(num_stages, config.microbatches, config.chunks)
+    elif config.chunks == 1:
+        table = SINGLE_CHUNK_SCHEDULES[config.schedule](num_stages, config.microbatches)
+    else:
         raise ValueError(
             f"`{config.schedule}` has one chunk per stage, not {config.chunks}"
         )

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
-Vars = set[Any]
+Vars = set[core.Var]
 Equations = Sequence[core.JaxprEqn]
 InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
 
@@ -59,8 +59,8 @@ def split_backward(
 
     # The flat jaxpr maps (*weights, x, *d_outputs) to (*outputs, dx, *d_weights).
     output_shapes = jax.eval_shape(function, weights, x)
-    closed = jax.make_jaxpr(value_and_gradients)(weights, x, output_shapes)
-    jaxpr = closed.jaxpr
+    closed_jaxpr = jax.make_jaxpr(value_and_gradients)(weights, x, output_shapes)
+    jaxpr = closed_jaxpr.jaxpr
     weight_leaves, weight_tree = jax.tree.flatten(weights)
     output_leaves, output_tree = jax.tree.flatten(output_shapes)
     weight_vars = jaxpr.invars[: len(weight_leaves)]
@@ -74,27 +74,29 @@ def split_backward(
     # The forward pass is separate because the caller derives the output cotangents from
     # the outputs.
     forward_eqns = _select_needed(jaxpr.eqns, outputs)
-    backward_eqns = [e for e in b_eqns if e not in forward_eqns]
-    constants = dict(zip(jaxpr.constvars, closed.consts, strict=True))
+    backward_eqns = [eqn for eqn in b_eqns if eqn not in forward_eqns]
+    constants = dict(zip(jaxpr.constvars, closed_jaxpr.consts, strict=True))
 
     def forward(weights: Any, x: jax.Array) -> tuple[Any, InputVjp]:
         env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
         env[x_var] = x
-        _evaluate(forward_eqns, env)
+        _run_equations(forward_eqns, env)
 
         def input_vjp(d_output: Any) -> tuple[jax.Array, list[jax.Array]]:
             env.update(zip(d_output_vars, jax.tree.leaves(d_output), strict=True))
-            _evaluate(backward_eqns, env)
-            return _lookup(dx, env), [env[var] for var in residual_vars]
+            _run_equations(backward_eqns, env)
+            return _read_value(dx, env), [env[var] for var in residual_vars]
 
-        result = jax.tree.unflatten(output_tree, [_lookup(y, env) for y in outputs])
+        result = jax.tree.unflatten(output_tree, [_read_value(y, env) for y in outputs])
         return result, input_vjp
 
     def weight_vjp(weights: Any, residuals: Sequence[jax.Array]) -> Any:
         env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
         env |= dict(zip(residual_vars, residuals, strict=True))
-        _evaluate(w_eqns, env)
-        return jax.tree.unflatten(weight_tree, [_lookup(var, env) for var in d_weights])
+        _run_equations(w_eqns, env)
+        return jax.tree.unflatten(
+            weight_tree, [_read_value(var, env) for var in d_weights]
+        )
 
     shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in residual_vars]
     return SplitBackward(shapes, forward, weight_vjp)
@@ -104,19 +106,23 @@ def _plan_weight_pass(
     jaxpr: core.Jaxpr, b_eqns: Equations, weight_vars: list[Any], d_weights: list[Any]
 ) -> tuple[Equations, list[Any]]:
     """Returns W's equations, and the variables that B must save as residuals."""
-    deferred = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
+    deferred = [
+        eqn for eqn in _select_needed(jaxpr.eqns, d_weights) if eqn not in b_eqns
+    ]
     # W recomputes values that depend only on the weights, such as bf16 copies. Saving
     # them would take as much memory as the weights for each waiting microbatch.
     weight_derived = _find_computable(jaxpr.eqns, {*weight_vars, *jaxpr.constvars})
-    recomputable = [e for e in b_eqns if _input_vars([e]).issubset(weight_derived)]
-    recomputed = _select_needed(recomputable, _input_vars(deferred))
-    w_eqns = [e for e in jaxpr.eqns if e in deferred or e in recomputed]
+    recomputable = [
+        eqn for eqn in b_eqns if _collect_inputs([eqn]).issubset(weight_derived)
+    ]
+    recomputed = _select_needed(recomputable, _collect_inputs(deferred))
+    w_eqns = [eqn for eqn in jaxpr.eqns if eqn in deferred or eqn in recomputed]
 
     # W also needs any weight gradient that B produces as a by-product.
-    needed = _input_vars(w_eqns).union(filter(_is_var, d_weights))
-    available = weight_derived.union(var for e in w_eqns for var in e.outvars)
+    needed = _collect_inputs(w_eqns).union(filter(_is_var, d_weights))
+    available = weight_derived.union(var for eqn in w_eqns for var in eqn.outvars)
     # List the residuals in jaxpr order, since set order would vary between runs.
-    all_vars = [*jaxpr.invars, *(var for e in jaxpr.eqns for var in e.outvars)]
+    all_vars = [*jaxpr.invars, *(var for eqn in jaxpr.eqns for var in eqn.outvars)]
     return w_eqns, [var for var in all_vars if var in needed and var not in available]
 
 
@@ -124,42 +130,42 @@ def _is_var(atom: Any) -> bool:
     return not isinstance(atom, core.Literal)
 
 
-def _input_vars(equations: Iterable[core.JaxprEqn]) -> Vars:
-    return {atom for e in equations for atom in e.invars if _is_var(atom)}
+def _collect_inputs(eqns: Iterable[core.JaxprEqn]) -> Vars:
+    return {atom for eqn in eqns for atom in eqn.invars if _is_var(atom)}
 
 
-def _find_computable(equations: Iterable[core.JaxprEqn], sources: Vars) -> Vars:
+def _find_computable(eqns: Iterable[core.JaxprEqn], sources: Vars) -> Vars:
     """Returns `sources` and every variable that depends on them alone."""
     computable = set(sources)
-    for equation in equations:
-        if _input_vars([equation]).issubset(computable):
-            computable.update(equation.outvars)
+    for eqn in eqns:
+        if _collect_inputs([eqn]).issubset(computable):
+            computable.update(eqn.outvars)
     return computable
 
 
-def _select_needed(equations: Equations, results: Iterable[Any]) -> Equations:
+def _select_needed(eqns: Equations, results: Iterable[Any]) -> Equations:
     """Returns the equations that `results` depend on, in their original order."""
     needed = {atom for atom in results if _is_var(atom)}
     selected = []
-    for equation in reversed(equations):
-        if any(var in needed for var in equation.outvars):
-            selected.append(equation)
-            needed |= _input_vars([equation])
+    for eqn in reversed(eqns):
+        if any(var in needed for var in eqn.outvars):
+            selected.append(eqn)
+            needed |= _collect_inputs([eqn])
     return selected[::-1]
 
 
-def _evaluate(equations: Iterable[core.JaxprEqn], env: dict[Any, Any]) -> None:
+def _run_equations(eqns: Iterable[core.JaxprEqn], env: dict[Any, Any]) -> None:
     """Interprets jaxpr equations, reading and writing variable values in `env`."""
-    for equation in equations:
-        params = equation.primitive.get_bind_params(equation.params)
-        values = [_lookup(atom, env) for atom in equation.invars]
+    for eqn in eqns:
+        params = eqn.primitive.get_bind_params(eqn.params)
+        values = [_read_value(atom, env) for atom in eqn.invars]
         # `bind` drops the original named scopes, which identify collectives in the HLO.
-        with jax.named_scope(str(equation.source_info.name_stack)):
-            results = equation.primitive.bind(*values, **params)
-        if not equation.primitive.multiple_results:
+        with jax.named_scope(str(eqn.source_info.name_stack)):
+            results = eqn.primitive.bind(*values, **params)
+        if not eqn.primitive.multiple_results:
             results = [results]
-        env.update(zip(equation.outvars, results, strict=True))
+        env.update(zip(eqn.outvars, results, strict=True))
 
 
-def _lookup(atom: Any, env: dict[Any, Any]) -> Any:
+def _read_value(atom: Any, env: dict[Any, Any]) -> Any:
     return env[atom] if _is_var(atom) else atom.val

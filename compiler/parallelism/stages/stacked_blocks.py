@@ -39,22 +39,24 @@ class PipelineParts(NamedTuple):
     head_loss: Callable[[Any, Any, jax.Array, Any], tuple[jax.Array, Any]]
 
 
-def order_stacked_blocks(layers: int, stages: int, chunks: int) -> tuple[int, ...]:
+def order_stacked_blocks(
+    num_blocks: int, num_stages: int, num_chunks: int
+) -> tuple[int, ...]:
     """Returns the model's block index for each entry of the stacked dim.
 
     Args:
-        layers: Number of blocks. Must be divisible by `stages * chunks`.
-        stages: Number of pipeline stages.
-        chunks: Number of chunks per stage. Chunks are assigned to stages round-robin.
+        num_blocks: Number of blocks. Must be divisible by `num_stages * num_chunks`.
+        num_stages: Number of pipeline stages.
+        num_chunks: Number of chunks per stage, which are assigned round-robin.
 
     Example:
-        >>> order_stacked_blocks(8, stages=2, chunks=2)
+        >>> order_stacked_blocks(8, num_stages=2, num_chunks=2)
         (0, 1, 4, 5, 2, 3, 6, 7)
     """
-    chunk_size = layers // (stages * chunks)
+    chunk_size = num_blocks // (num_stages * num_chunks)
     return tuple(
-        (chunk * stages + stage) * chunk_size + block
-        for stage in range(stages)
-        for chunk in range(chunks)
+        (chunk * num_stages + stage) * chunk_size + block
+        for stage in range(num_stages)
+        for chunk in range(num_chunks)
         for block in range(chunk_size)
     )

@@ -71,7 +71,7 @@ class Outbox(NamedTuple):
     gradient: jax.Array
 
 
-Result = tuple[StageCarry, Outbox]
+TickResult = tuple[StageCarry, Outbox]
 
 
 class Stage(NamedTuple):
@@ -102,7 +102,7 @@ class Stage(NamedTuple):
         x = self.activation_shape()
         residuals = self.split_backward.residual_shapes if self.split_backward else []
         grads = jax.tree.map(jnp.zeros_like, (self.end_params, self.block_params))
-        head_args = self.end_params, self.variables.ends, x, self._microbatch(0)
+        head_args = self.end_params, self.variables.ends, x, self._read_microbatch(0)
         loss, _ = jax.eval_shape(self.parts.head_loss, *head_args)
         buffers = StageBuffers(
             jnp.zeros((slots.num_inputs, *x.shape), x.dtype),
@@ -112,11 +112,12 @@ class Stage(NamedTuple):
         sums = StageSums(jnp.zeros((), loss.dtype), *grads)
         return StageCarry(sums, buffers, self.variables)
 
-    def make_branches(self, ticks: TickRange) -> list[Callable[..., Result]]:
+    def make_branches(self, ticks: TickRange) -> list[Callable[..., TickResult]]:
         """Returns a branch `(carry, tick) -> (carry, outbox)` per kind in `ticks`."""
+        backward = self._input_backward if self.split_backward else self._backward
         # The order matches `slots.KINDS`.
-        ops = (self._idle, self._forward, self._backward, self._weight_backward)
-        last_position = self.table.stages * self.table.chunks - 1
+        ops = (self._idle, self._forward, backward, self._weight_backward)
+        last_position = self.table.num_stages * self.table.num_chunks - 1
         branches = []
         for index, kind in enumerate(ticks.kinds):
             # Every device compiles every branch. The scopes record how often each stage
@@ -127,7 +128,7 @@ class Stage(NamedTuple):
 
     def activation_shape(self) -> jax.ShapeDtypeStruct:
         """Returns the shape and dtype of the activations passed between stages."""
-        args = self.end_params, self.variables.ends, self._microbatch(0)
+        args = self.end_params, self.variables.ends, self._read_microbatch(0)
         shape: jax.ShapeDtypeStruct = jax.eval_shape(self.parts.embed, *args)[0]
         return shape
 
@@ -135,12 +136,14 @@ class Stage(NamedTuple):
         """Applies stacked blocks that have no variables."""
         return self._apply_chunk(params, None, x, microbatch_index=0)[0]
 
-    def _idle(self, scopes: BranchScopes, carry: StageCarry, tick: StageTick) -> Result:
-        return carry, self._empty_outbox()
+    def _idle(
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
+    ) -> TickResult:
+        return carry, self._make_empty_outbox()
 
     def _forward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> Result:
+    ) -> TickResult:
         """Runs F: computes a chunk's output for the next stage."""
 
         def compute_output() -> jax.Array:
@@ -149,11 +152,11 @@ class Stage(NamedTuple):
             x = self._read_input(scopes, carry, tick)
             # Discard the auxiliary loss and variable updates. B recomputes both, and
             # each microbatch must count once.
-            (y, _), _ = self._apply_chunk(params, variables, x, tick.microbatch)
+            (y, _), _ = self._apply_chunk(params, variables, x, tick.microbatch_index)
             return y
 
         # The last chunk has no successor, so it runs during B only.
-        outbox = self._empty_outbox()
+        outbox = self._make_empty_outbox()
         y = jax.lax.cond(
             tick.position == scopes.last_position,
             lambda: outbox.activation,
@@ -163,61 +166,49 @@ class Stage(NamedTuple):
 
     def _backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> Result:
+    ) -> TickResult:
         """Runs B: recomputes a chunk and backpropagates through it."""
         x = self._read_input(scopes, carry, tick)
         params = self._read_chunk(self.block_params, tick)
-        buffers = carry.buffers
-        block_vars = carry.variables.blocks
-        if self.split_backward is None:
-            chunk_vars = self._read_chunk(block_vars, tick)
+        variables = self._read_chunk(carry.variables.blocks, tick)
 
-            def apply_chunk(params: Any, x: jax.Array) -> tuple[BlockOutput, Any]:
-                return self._apply_chunk(params, chunk_vars, x, tick.microbatch)
+        def apply_chunk(params: Any, x: jax.Array) -> tuple[BlockOutput, Any]:
+            return self._apply_chunk(params, variables, x, tick.microbatch_index)
 
-            output, vjp_fn, new_vars = jax.vjp(apply_chunk, params, x, has_aux=True)
-            block_vars = _write_chunk(block_vars, new_vars, tick)
-            sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
-            chunk_grads, dx = vjp_fn(d_output)
-            sums = _add_chunk_gradients(sums, chunk_grads, tick)
-        else:
-            # The previous stage waits for dx only. Weight gradients are deferred to W.
-            output, input_vjp = self.split_backward.forward(params, x)
-            sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
-            dx, residuals = input_vjp(d_output)
-            pairs = zip(buffers.residuals, residuals, strict=True)
-            residuals = [write_slot(buffer, r, tick.residual) for buffer, r in pairs]
-            buffers = buffers._replace(residuals=residuals)
+        output, vjp_fn, new_vars = jax.vjp(apply_chunk, params, x, has_aux=True)
+        block_vars = _write_chunk(carry.variables.blocks, new_vars, tick)
+        sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
+        chunk_grads, dx = vjp_fn(d_output)
+        sums = _add_chunk_gradients(sums, chunk_grads, tick)
+        carry = StageCarry(sums, carry.buffers, StageVariables(end_vars, block_vars))
+        return self._backprop_input(scopes, carry, tick, dx)
 
-        # For the first chunk, backpropagation continues into the embedding.
-        microbatch = self._microbatch(tick.microbatch)
-
-        def embed(end_params: Any) -> tuple[jax.Array, Any]:
-            return self.parts.embed(end_params, end_vars, microbatch)
-
-        def backprop_embedding() -> tuple[StageSums, Any]:
-            _, vjp_fn, new_vars = jax.vjp(embed, self.end_params, has_aux=True)
-            end_grads = jax.tree.map(jnp.add, sums.end_grads, *vjp_fn(dx))
-            return sums._replace(end_grads=end_grads), new_vars
-
-        new_sums, new_end_vars = jax.lax.cond(
-            tick.position == 0,
-            scopes.on_first_chunk(backprop_embedding),
-            lambda: (sums, end_vars),
-        )
-        carry = StageCarry(new_sums, buffers, StageVariables(new_end_vars, block_vars))
-        return carry, self._empty_outbox()._replace(gradient=dx)
+    def _input_backward(
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
+    ) -> TickResult:
+        """Runs a split B: computes only dx, which the previous stage waits for."""
+        assert self.split_backward is not None
+        x = self._read_input(scopes, carry, tick)
+        params = self._read_chunk(self.block_params, tick)
+        output, input_vjp = self.split_backward.forward(params, x)
+        sums, _, d_output = self._backprop_loss(scopes, carry, tick, output)
+        dx, residuals = input_vjp(d_output)
+        pairs = zip(carry.buffers.residuals, residuals, strict=True)
+        residuals = [write_slot(buffer, r, tick.residual_slot) for buffer, r in pairs]
+        buffers = carry.buffers._replace(residuals=residuals)
+        carry = carry._replace(sums=sums, buffers=buffers)
+        return self._backprop_input(scopes, carry, tick, dx)
 
     def _weight_backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
-    ) -> Result:
+    ) -> TickResult:
         """Runs W: computes the weight gradients that B deferred."""
         assert self.split_backward is not None
-        residuals = [_read_slot(b, tick.residual) for b in carry.buffers.residuals]
+        residuals = [_read_slot(b, tick.residual_slot) for b in carry.buffers.residuals]
         params = self._read_chunk(self.block_params, tick)
         chunk_grads = self.split_backward.weight_vjp(params, residuals)
         sums = _add_chunk_gradients(carry.sums, chunk_grads, tick)
-        return carry._replace(sums=sums), self._empty_outbox()
+        return carry._replace(sums=sums), self._make_empty_outbox()
 
     def _backprop_loss(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick, out: BlockOutput
@@ -232,8 +223,8 @@ class Stage(NamedTuple):
         """
         sums = carry.sums
         end_vars = carry.variables.ends
-        microbatch = self._microbatch(tick.microbatch)
-        fraction = 1 / self.table.microbatches  # Losses are averaged, not summed.
+        microbatch = self._read_microbatch(tick.microbatch_index)
+        fraction = 1 / self.table.num_microbatches  # Losses are averaged, not summed.
         y, aux_loss = out
 
         def head(end_params: Any, y: jax.Array) -> tuple[jax.Array, Any]:
@@ -248,7 +239,11 @@ class Stage(NamedTuple):
             return new_sums, new_vars, dy
 
         def read_cotangent() -> tuple[StageSums, Any, jax.Array]:
-            return sums, end_vars, _read_slot(carry.buffers.gradients, tick.gradient)
+            return (
+                sums,
+                end_vars,
+                _read_slot(carry.buffers.gradients, tick.gradient_slot),
+            )
 
         is_last = tick.position == scopes.last_position
         new_sums, new_vars, dy = jax.lax.cond(
@@ -260,6 +255,29 @@ class Stage(NamedTuple):
         d_aux_loss = jnp.full_like(aux_loss, fraction * self.grad_scale)
         return new_sums._replace(loss=loss), new_vars, (dy, d_aux_loss)
 
+    def _backprop_input(
+        self, scopes: BranchScopes, carry: StageCarry, tick: StageTick, dx: jax.Array
+    ) -> TickResult:
+        """Passes `dx` to the previous stage, or the first chunk's to the embedding."""
+        microbatch = self._read_microbatch(tick.microbatch_index)
+
+        def embed(end_params: Any) -> tuple[jax.Array, Any]:
+            return self.parts.embed(end_params, carry.variables.ends, microbatch)
+
+        def backprop_embedding() -> tuple[StageSums, Any]:
+            _, vjp_fn, new_vars = jax.vjp(embed, self.end_params, has_aux=True)
+            end_grads = jax.tree.map(jnp.add, carry.sums.end_grads, *vjp_fn(dx))
+            return carry.sums._replace(end_grads=end_grads), new_vars
+
+        sums, end_vars = jax.lax.cond(
+            tick.position == 0,
+            scopes.on_first_chunk(backprop_embedding),
+            lambda: (carry.sums, carry.variables.ends),
+        )
+        variables = carry.variables._replace(ends=end_vars)
+        outbox = self._make_empty_outbox()._replace(gradient=dx)
+        return StageCarry(sums, carry.buffers, variables), outbox
+
     def _read_input(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
     ) -> jax.Array:
@@ -267,11 +285,11 @@ class Stage(NamedTuple):
 
         @scopes.on_first_chunk
         def embed() -> jax.Array:
-            microbatch = self._microbatch(tick.microbatch)
+            microbatch = self._read_microbatch(tick.microbatch_index)
             x, _ = self.parts.embed(self.end_params, carry.variables.ends, microbatch)
             return x
 
-        read = functools.partial(_read_slot, carry.buffers.inputs, tick.input)
+        read = functools.partial(_read_slot, carry.buffers.inputs, tick.input_slot)
         x: jax.Array = jax.lax.cond(tick.position == 0, embed, read)
         return x
 
@@ -280,7 +298,7 @@ class Stage(NamedTuple):
     ) -> tuple[BlockOutput, Any]:
         """Applies stacked blocks, returning `((y, summed aux loss), new variables)`."""
         # Only blocks with variables read the batch, whose example indices seed dropout.
-        batch = None if variables is None else self._microbatch(microbatch_index)
+        batch = None if variables is None else self._read_microbatch(microbatch_index)
         aux_losses, new_vars = [], []
         num_blocks = len(jax.tree.leaves(params)[0])
         for index in range(num_blocks):
@@ -296,15 +314,17 @@ class Stage(NamedTuple):
         """Slices the current chunk from a pytree stacked over this stage's blocks."""
 
         def take(leaf: jax.Array) -> jax.Array:
-            length = len(leaf) // self.table.chunks
-            return jax.lax.dynamic_slice_in_dim(leaf, tick.chunk * length, length)
+            chunk_size = len(leaf) // self.table.num_chunks
+            return jax.lax.dynamic_slice_in_dim(
+                leaf, tick.chunk_index * chunk_size, chunk_size
+            )
 
-        return stacked if self.table.chunks == 1 else jax.tree.map(take, stacked)
+        return stacked if self.table.num_chunks == 1 else jax.tree.map(take, stacked)
 
-    def _microbatch(self, index: int) -> dict[str, jax.Array]:
+    def _read_microbatch(self, index: int) -> dict[str, jax.Array]:
         return {name: array[index] for name, array in self.microbatches.items()}
 
-    def _empty_outbox(self) -> Outbox:
+    def _make_empty_outbox(self) -> Outbox:
         # All branches of a switch must return the same shapes, even with no message.
         x = self.activation_shape()
         zeros = jnp.zeros(x.shape, x.dtype)
@@ -315,7 +335,7 @@ def _add_chunk_gradients(sums: StageSums, grads: Any, tick: StageTick) -> StageS
     """Adds a chunk's gradients to its slice of the stacked block gradients."""
 
     def add(total: jax.Array, grad: jax.Array) -> jax.Array:
-        start = tick.chunk * len(grad)
+        start = tick.chunk_index * len(grad)
         current = jax.lax.dynamic_slice_in_dim(total, start, len(grad))
         return jax.lax.dynamic_update_slice_in_dim(total, current + grad, start, 0)
 
@@ -326,7 +346,9 @@ def _write_chunk(stacked: Any, chunk: Any, tick: StageTick) -> Any:
     """Replaces the current chunk's slice of a stacked pytree."""
 
     def write(leaf: jax.Array, x: jax.Array) -> jax.Array:
-        return jax.lax.dynamic_update_slice_in_dim(leaf, x, tick.chunk * len(x), 0)
+        return jax.lax.dynamic_update_slice_in_dim(
+            leaf, x, tick.chunk_index * len(x), 0
+        )
 
     return jax.tree.map(write, stacked, chunk)
 

@@ -7,7 +7,7 @@ the weight gradient in a separate W. Results reach other stages before the next 
 
 Chunks are assigned to stages round-robin, so a chunk's index within the model is
 
-    position = chunk * stages + stage
+    position = chunk * num_stages + stage
 """
 
 from collections import Counter
@@ -41,19 +41,19 @@ class ScheduleTable:
     """The operations of all pipeline stages during one training step.
 
     Attributes:
-        stages: Number of stages.
-        microbatches: Number of microbatches per step.
-        chunks: Number of chunks per stage.
+        num_stages: Number of stages.
+        num_microbatches: Number of microbatches per step.
+        num_chunks: Number of chunks per stage.
         ticks: Operations indexed as `ticks[tick][stage]`, with None for an idle stage.
     """
 
-    stages: int
-    microbatches: int
-    chunks: int
+    num_stages: int
+    num_microbatches: int
+    num_chunks: int
     ticks: tuple[Column, ...]
 
     @property
-    def is_split(self) -> bool:
+    def splits_backward(self) -> bool:
         """Whether the backward pass is split into B and W."""
         return any(work.kind == "W" for _, _, work in self.iterate_work())
 
@@ -61,7 +61,7 @@ class ScheduleTable:
     def bubble(self) -> float:
         """The idle fraction of the table, assuming that F, B and W take equal time."""
         num_idle = sum(column.count(None) for column in self.ticks)
-        return num_idle / (len(self.ticks) * self.stages)
+        return num_idle / (len(self.ticks) * self.num_stages)
 
     def iterate_work(self) -> Iterator[tuple[int, int, Work]]:
         """Yields `(tick, stage, work)` for every operation in chronological order."""
@@ -72,72 +72,73 @@ class ScheduleTable:
 
     def position(self, stage: int, work: Work) -> int:
         """Returns the index of a chunk in the model."""
-        return work.chunk * self.stages + stage
+        return work.chunk * self.num_stages + stage
 
     def max_live_inputs(self, stage: int) -> int:
         """Returns the peak number of chunk inputs that `stage` stores at once.
 
         An input is live from F until B, or until W if the backward pass is split.
         """
-        last_kind = "W" if self.is_split else "B"
+        last_kind = "W" if self.splits_backward else "B"
         num_live = peak = 0
-        for column in self.ticks:
-            work = column[stage]
-            if work and work.kind == "F":
+        for work in filter(None, (column[stage] for column in self.ticks)):
+            if work.kind == "F":
                 num_live += 1
                 peak = max(peak, num_live)
-            elif work and work.kind == last_kind:
+            elif work.kind == last_kind:
                 num_live -= 1
         return peak
 
 
 def schedule_work(
-    orders: Sequence[Sequence[Work]], microbatches: int, chunks: int
+    orders: Sequence[Sequence[Work]], num_microbatches: int, num_chunks: int
 ) -> ScheduleTable:
     """Builds a table by starting each operation as soon as its inputs are ready.
 
     Args:
         orders: For each stage, the operations in execution order.
-        microbatches: Number of microbatches per step.
-        chunks: Number of chunks per stage.
+        num_microbatches: Number of microbatches per step.
+        num_chunks: Number of chunks per stage.
 
     Raises:
         ValueError: If the orders deadlock.
     """
-    stages = len(orders)
+    num_stages = len(orders)
     remaining = [list(order) for order in orders]
     done: WorkKeys = set()
     ticks: list[Column] = []
     while any(remaining):
         # `done` is updated after the tick, so no stage sees a concurrent result.
-        column: list[Work | None] = [None] * stages
+        column: list[Work | None] = [None] * num_stages
         for stage, order in enumerate(remaining):
-            if order and is_ready(order[0], stage, stages, chunks, done):
+            if order and is_ready(order[0], stage, num_stages, num_chunks, done):
                 column[stage] = order.pop(0)
         if not any(column):
             raise ValueError(f"no stage can continue at tick {len(ticks)}")
-        done |= collect_work_keys(column, stages)
+        done |= collect_work_keys(column)
         ticks.append(tuple(column))
-    return ScheduleTable(stages, microbatches, chunks, tuple(ticks))
+    return ScheduleTable(num_stages, num_microbatches, num_chunks, tuple(ticks))
 
 
-def is_ready(work: Work, stage: int, stages: int, chunks: int, done: WorkKeys) -> bool:
+def is_ready(
+    work: Work, stage: int, num_stages: int, num_chunks: int, done: WorkKeys
+) -> bool:
     """Whether `done` contains every operation that `work` on `stage` depends on."""
-    position = work.chunk * stages + stage
+    position = work.chunk * num_stages + stage
     if work.kind == "F":
         return position == 0 or ("F", work.microbatch, position - 1) in done
     if work.kind == "W":
         return ("B", work.microbatch, position) in done
     # The last chunk takes its cotangent from the loss, not from a successor.
-    is_last = position == stages * chunks - 1
+    is_last = position == num_stages * num_chunks - 1
     has_cotangent = is_last or ("B", work.microbatch, position + 1) in done
     return has_cotangent and ("F", work.microbatch, position) in done
 
 
-def collect_work_keys(column: Sequence[Work | None], stages: int) -> WorkKeys:
+def collect_work_keys(column: Sequence[Work | None]) -> WorkKeys:
     """Returns the work of a tick, as (kind, microbatch, position)."""
     return {
-        (work.kind, work.microbatch, work.chunk * stages + stage)
+        (work.kind, work.microbatch, work.chunk * len(column) + stage)
         for stage, work in enumerate(column)
         if work is not None
     }
@@ -153,35 +154,37 @@ def verify_table(table: ScheduleTable) -> None:
     done: WorkKeys = set()
     for tick, column in enumerate(table.ticks):
         for stage, work in enumerate(column):
-            if work and not is_ready(work, stage, table.stages, table.chunks, done):
+            if work and not is_ready(
+                work, stage, table.num_stages, table.num_chunks, done
+            ):
                 raise ValueError(
-                    f"tick {tick}, stage {stage}: {_describe(work)} runs before its "
-                    "inputs are ready"
+                    f"tick {tick}, stage {stage}: {_describe_work(work)} runs before "
+                    "its inputs are ready"
                 )
-        done |= collect_work_keys(column, table.stages)
+        done |= collect_work_keys(column)
 
 
 def _verify_counts(table: ScheduleTable) -> None:
-    if any(len(column) != table.stages for column in table.ticks):
+    if any(len(column) != table.num_stages for column in table.ticks):
         raise ValueError(
-            f"a tick does not have an entry for each of {table.stages} stages"
+            f"a tick does not have an entry for each of {table.num_stages} stages"
         )
-    kinds: tuple[Kind, ...] = ("F", "B", "W") if table.is_split else ("F", "B")
+    kinds: tuple[Kind, ...] = ("F", "B", "W") if table.splits_backward else ("F", "B")
     counts = Counter((stage, work) for _, stage, work in table.iterate_work())
     expected = Counter(
         (stage, Work(kind, microbatch, chunk))
-        for stage in range(table.stages)
+        for stage in range(table.num_stages)
         for kind in kinds
-        for microbatch in range(table.microbatches)
-        for chunk in range(table.chunks)
+        for microbatch in range(table.num_microbatches)
+        for chunk in range(table.num_chunks)
     )
     for stage, work in (*expected, *counts):
         count = counts[stage, work]
         if count != expected[stage, work]:
-            raise ValueError(f"stage {stage} does {_describe(work)} {count} times")
+            raise ValueError(f"stage {stage} does {_describe_work(work)} {count} times")
 
 
-def _describe(work: Work) -> str:
+def _describe_work(work: Work) -> str:
     return f"{work.kind} of microbatch {work.microbatch} in chunk {work.chunk}"
 
 
@@ -198,11 +201,11 @@ def draw_table(table: ScheduleTable, width: int = 76) -> tuple[str, ...]:
         stage 1  .  F0 F1 B1 B0 .
     """
     cells = [
-        [_format_cell(column[stage], table.chunks) for column in table.ticks]
-        for stage in range(table.stages)
+        [_format_cell(column[stage], table.num_chunks) for column in table.ticks]
+        for stage in range(table.num_stages)
     ]
     cell_width = max(len(cell) for row in cells for cell in row)
-    label_width = len(f"stage {table.stages - 1}  ")
+    label_width = len(f"stage {table.num_stages - 1}  ")
     max_cells = max(2, (width - label_width) // (cell_width + 1))
     lines = []
     for stage, row in enumerate(cells):
@@ -211,13 +214,13 @@ def draw_table(table: ScheduleTable, width: int = 76) -> tuple[str, ...]:
     return tuple(lines)
 
 
-def _format_cell(work: Work | None, chunks: int) -> str:
+def _format_cell(work: Work | None, num_chunks: int) -> str:
     if work is None:
         return "."
     text = f"{work.kind}{work.microbatch}"
-    if chunks > len(ascii_lowercase):
+    if num_chunks > len(ascii_lowercase):
         return f"{text}/{work.chunk}"
-    return text + ascii_lowercase[work.chunk] if chunks > 1 else text
+    return text + ascii_lowercase[work.chunk] if num_chunks > 1 else text
 
 
 def _elide_middle(row: list[str], max_cells: int) -> list[str]:

@@ -25,7 +25,7 @@ class TickRange(NamedTuple):
 
     Attributes:
         rows: The scan's inputs, with an `int32[ticks, stages]` array in every field.
-            `rows.kind` indexes `kinds`, so it can select a `lax.switch` branch.
+            `rows.kind_index` indexes `kinds`, to select a `lax.switch` branch.
         kinds: The kinds of work that occur in this range, as indices into
             `slots.KINDS`.
         sends_forward: Whether each tick sends activations to the next stage.
@@ -46,8 +46,8 @@ def split_ticks(table: SlottedTable) -> list[TickRange]:
     """
     # Transpose to one `[ticks, stages]` array per field.
     fields: Any = StageTick(*np.moveaxis(np.array(table.rows, np.int32), -1, 0))
-    has_activation = (fields.arriving_input != UNUSED).any(axis=1)
-    has_gradient = (fields.arriving_gradient != UNUSED).any(axis=1)
+    has_activation = (fields.recv_input_slot != UNUSED).any(axis=1)
+    has_gradient = (fields.recv_gradient_slot != UNUSED).any(axis=1)
     warmup_end = int(np.argmax(has_gradient))
     cooldown_start = len(table.rows) - int(np.argmax(has_activation[::-1]))
     # GPipe has no steady state: its activations end before its gradients start.
@@ -57,10 +57,10 @@ def split_ticks(table: SlottedTable) -> list[TickRange]:
     for start, stop in itertools.pairwise(bounds):
         rows = StageTick._make(field[start:stop] for field in fields)
         # Renumber the kinds, so that only the branches in use are compiled.
-        kinds = np.unique(rows.kind)
-        branch_indices: Any = np.searchsorted(kinds, rows.kind).astype(np.int32)
+        kinds = np.unique(rows.kind_index)
+        branch_indices: Any = np.searchsorted(kinds, rows.kind_index).astype(np.int32)
         tick_range = TickRange(
-            rows=rows._replace(kind=branch_indices),
+            rows=rows._replace(kind_index=branch_indices),
             kinds=tuple(kinds.tolist()),
             sends_forward=bool(has_activation[start:stop].any()),
             sends_backward=bool(has_gradient[start:stop].any()),
@@ -77,7 +77,7 @@ class BranchScopes(NamedTuple):
 
     Attributes:
         rows: `TickRange.rows` of the enclosing scan.
-        branch_index: Value of `rows.kind` that selects this branch.
+        branch_index: Value of `rows.kind_index` that selects this branch.
         last_position: Position of the model's last chunk.
     """
 
@@ -103,6 +103,6 @@ class BranchScopes(NamedTuple):
 
     def _label(self, fn: Function, mask: NDArray[np.bool_] | bool) -> Function:
         """Labels a function that runs at the `[ticks, stages]` entries in `mask`."""
-        is_run = np.equal(self.rows.kind, self.branch_index) & mask
-        runs_per_stage = is_run.sum(axis=0).tolist()
-        return jax.named_scope(name_branch_scope(runs_per_stage, len(is_run)))(fn)
+        is_taken = np.equal(self.rows.kind_index, self.branch_index) & mask
+        runs_per_stage = is_taken.sum(axis=0).tolist()
+        return jax.named_scope(name_branch_scope(runs_per_stage, len(is_taken)))(fn)

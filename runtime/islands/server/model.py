@@ -52,7 +52,7 @@ class ServerModel:
         if scheme.train.average is not None:
             shardings = jax.tree.map(lambda leaf: leaf.sharding, params)
             self._averager = ParameterAverage(scheme.train.average.decay, shardings)
-            average = self._averager.start(params)
+            average = self._averager.init(params)
         opt_state = jax.jit(task.optimizer.init)(params)
         # The server has no rule or codec state, and `save` fills in the step.
         step = np.zeros((), np.int32)

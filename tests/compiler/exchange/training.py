@@ -20,7 +20,7 @@ from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
 from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.plan import Agreement, Exchange
 from diamond.compiler.step.bound_exchanges import BoundExchange
-from diamond.compiler.step.member_step import init_state, member_step
+from diamond.compiler.step.member_step import init_state, run_step
 from diamond.compiler.step.replica_gradient import shard_model
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Task
@@ -74,7 +74,7 @@ def trained(
         if pattern not in run:
             active = [] if pattern is None else [(part, pattern)]
             run[pattern] = _mapped(
-                lambda a, pull, active=active: member_step(
+                lambda a, pull, active=active: run_step(
                     a, {"pull": pull}, task, whole, active
                 )[0],
                 size,

@@ -259,7 +259,7 @@ def test_a_device_does_its_share_of_the_work() -> None:
 
 def test_choices_are_seated_in_order_until_there_is_no_room() -> None:
     chosen = jnp.array([[0, 1], [0, 2], [2, 0], [0, 1]])
-    seats = assign_to_experts(chosen, experts=3, capacity=2)
+    seats = assign_to_experts(chosen, num_experts=3, capacity=2)
     # Seats of expert e are 2e and 2e + 1; 6 is none.
     assert seats.slot_of_choice.tolist() == [[0, 2], [1, 4], [5, 6], [6, 3]]
     assert seats.choice_in_slot.tolist() == [0, 2, 1, 7, 3, 4]
@@ -271,14 +271,14 @@ def test_choices_are_seated_in_order_until_there_is_no_room() -> None:
 
 
 def test_empty_seats_hold_zeros() -> None:
-    seats = assign_to_experts(jnp.array([[1], [1]]), experts=2, capacity=2)
+    seats = assign_to_experts(jnp.array([[1], [1]]), num_experts=2, capacity=2)
     assert seats.dispatch(jnp.ones((2, 1)))[..., 0].tolist() == [[0, 0], [1, 1]]
 
 
 def test_what_is_seated_is_differentiated_like_a_product() -> None:
     draw = np.random.default_rng(0)
     chosen = jnp.argsort(draw.random((12, 4)))[:, :2]
-    seats = assign_to_experts(chosen, experts=4, capacity=4)
+    seats = assign_to_experts(chosen, num_experts=4, capacity=4)
     tokens, weights = draw.random((12, 3)), draw.random((12, 2))
     places = jax.nn.one_hot(seats.slot_of_choice, 16)
 

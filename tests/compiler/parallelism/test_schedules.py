@@ -7,7 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diamond.compiler.parallelism.stages.schedules import SCHEDULES, make_table
+from diamond.compiler.parallelism.stages.schedules import (
+    SINGLE_CHUNK_SCHEDULES,
+    interleaved,
+    make_table,
+)
 from diamond.compiler.parallelism.stages.slots import UNUSED, assign_slots
 from diamond.compiler.parallelism.stages.table import (
     ScheduleTable,
@@ -24,7 +28,9 @@ STAGES, MICROBATCHES, CHUNKS = st.integers(1, 6), st.integers(1, 14), st.integer
 def _made(
     schedule: str, stages: int, microbatches: int, chunks: int = 1
 ) -> ScheduleTable:
-    return SCHEDULES[schedule](stages, microbatches, chunks)
+    if schedule == "interleaved":
+        return interleaved(stages, microbatches, chunks)
+    return SINGLE_CHUNK_SCHEDULES[schedule](stages, microbatches)
 
 
 def _waiting(table: ScheduleTable, lengths: dict[str, int]) -> Fraction:
@@ -33,8 +39,8 @@ def _waiting(table: ScheduleTable, lengths: dict[str, int]) -> Fraction:
     Times are taken anew from the order of each stage, by what each work needs.
     """
     ends: dict[tuple[str, int, int], int] = {}
-    free = [0] * table.stages
-    last = table.stages * table.chunks - 1
+    free = [0] * table.num_stages
+    last = table.num_stages * table.num_chunks - 1
     for _, stage, work in table.iterate_work():
         place, m = table.position(stage, work), work.microbatch
         needs = {"F": [("F", m, place - 1)], "W": [("B", m, place)]}.get(
@@ -44,7 +50,7 @@ def _waiting(table: ScheduleTable, lengths: dict[str, int]) -> Fraction:
         start = max([free[stage], *(ends[key] for key in needs)])
         free[stage] = ends[work.kind, m, place] = start + lengths[work.kind]
     busy = sum(lengths[work.kind] for _, _, work in table.iterate_work())
-    return 1 - Fraction(busy, max(free) * table.stages)
+    return 1 - Fraction(busy, max(free) * table.num_stages)
 
 
 @given(STAGES, MICROBATCHES)
@@ -81,7 +87,12 @@ def test_microbatches_held(stages: int, num: int) -> None:
         assert _made("zero_bubble", stages, num).max_live_inputs(stage) <= stages
 
 
-@given(st.sampled_from(list(SCHEDULES)), STAGES, st.integers(1, 3), CHUNKS)
+@given(
+    st.sampled_from([*SINGLE_CHUNK_SCHEDULES, "interleaved"]),
+    STAGES,
+    st.integers(1, 3),
+    CHUNKS,
+)
 def test_every_table_is_sound(
     schedule: str, stages: int, groups: int, chunks: int
 ) -> None:
@@ -97,36 +108,39 @@ def _replay(table: ScheduleTable) -> None:
     inputs: dict[tuple[int, int], tuple[int, int]] = {}
     gradients: dict[tuple[int, int], tuple[int, int]] = {}
     kept: dict[tuple[int, int], tuple[int, int]] = {}
-    last = table.stages * table.chunks - 1
+    last = table.num_stages * table.num_chunks - 1
     for tick, column in enumerate(table.ticks):
         for stage, work in enumerate(column):
             if work is None:
                 continue
             row, m = rows.rows[tick][stage], work.microbatch
             place = table.position(stage, work)
-            assert (row.microbatch, row.position) == (m, place)
+            assert (row.microbatch_index, row.position) == (m, place)
             if work.kind != "W" and place > 0:
-                assert inputs[stage, row.input] == (m, place)
+                assert inputs[stage, row.input_slot] == (m, place)
             if work.kind == "B" and place < last:
-                assert gradients[stage, row.gradient] == (m, place)
-            if work.kind == "B" and table.is_split:
-                kept[stage, row.residual] = (m, place)
+                assert gradients[stage, row.gradient_slot] == (m, place)
+            if work.kind == "B" and table.splits_backward:
+                kept[stage, row.residual_slot] = (m, place)
             if work.kind == "W":
-                assert kept[stage, row.residual] == (m, place)
+                assert kept[stage, row.residual_slot] == (m, place)
         for stage, row in enumerate(rows.rows[tick]):
-            before, after = (stage - 1) % table.stages, (stage + 1) % table.stages
-            if row.arriving_input != UNUSED:
+            before, after = (
+                (stage - 1) % table.num_stages,
+                (stage + 1) % table.num_stages,
+            )
+            if row.recv_input_slot != UNUSED:
                 sent = column[before]
                 assert sent is not None and sent.kind == "F"
                 arrived = (sent.microbatch, table.position(before, sent) + 1)
-                assert row.arriving_input < rows.num_inputs
-                inputs[stage, row.arriving_input] = arrived
-            if row.arriving_gradient != UNUSED:
+                assert row.recv_input_slot < rows.num_inputs
+                inputs[stage, row.recv_input_slot] = arrived
+            if row.recv_gradient_slot != UNUSED:
                 sent = column[after]
                 assert sent is not None and sent.kind == "B"
                 arrived = (sent.microbatch, table.position(after, sent) - 1)
-                assert row.arriving_gradient < rows.num_gradients
-                gradients[stage, row.arriving_gradient] = arrived
+                assert row.recv_gradient_slot < rows.num_gradients
+                gradients[stage, row.recv_gradient_slot] = arrived
 
 
 def test_buffers_are_of_the_size_that_a_schedule_promises() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from diamond.compiler.passes.find_frozen import mark_frozen
 from diamond.compiler.plan import TensorSpec
-from diamond.compiler.step.clip_and_accumulate import with_clipping
+from diamond.compiler.step.clipping import with_clipping
 
 PARAMS = {"body": jnp.ones((2, 3)), "head": jnp.ones(2)}
 BODY = {"body": True, "head": False}

@@ -28,7 +28,7 @@ def test_groups_name_the_axes_they_cross(groups: str, axes: tuple[str, ...]) -> 
     line = f"%r = f32[8]{{0}} all-reduce(%p), channel_id=1, {groups}, {META}"
     [found] = read_collectives(line, AXES)
     assert found.axes == axes
-    assert found.exchange == "chip.gradients"
+    assert found.scope == "chip.gradients"
 
 
 CHIP = "replica_groups={{0,1,2,3},{4,5,6,7}}"
@@ -60,7 +60,7 @@ def test_operands_are_what_one_device_puts_in(
 ) -> None:
     [found] = read_collectives(f"%r = {text}, {CHIP}", AXES)
     assert list(found.messages) == messages
-    assert found.exchange is None
+    assert found.scope is None
 
 
 def test_what_is_no_collective_or_crosses_nothing_is_left_out() -> None:
@@ -188,5 +188,5 @@ def test_a_collective_in_a_loop_is_marked_at_any_depth() -> None:
 def test_a_collective_in_a_loop_of_known_length_is_counted() -> None:
     known = 'backend_config={"known_trip_count":{"n":"5"}}'
     text = LOOP.replace("body=%body.1", f"body=%body.1, {known}")
-    times = {each.axes: each.times for each in read_collectives(text, AXES)}
+    times = {each.axes: each.num_runs for each in read_collectives(text, AXES)}
     assert times == {("chip",): 5, ("site",): 1}

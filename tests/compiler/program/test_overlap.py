@@ -11,7 +11,7 @@ from diamond.compiler.compat import LATENCY_HIDING
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.hlo import read_collectives
 from diamond.compiler.program.overlapped import OverlappedExecutables
-from diamond.compiler.program.wire_lane import WireLane
+from diamond.compiler.program.split_step import SplitStep
 from diamond.dsl.vocabulary import (
     Axis,
     Call,
@@ -121,9 +121,9 @@ def test_no_step_is_traced_again(monkeypatch: pytest.MonkeyPatch) -> None:
     batch = tiny_batch(0, examples_of(program.scheme))
     state = program.init(jax.random.key(0))
     state, _ = program.step(state, batch)
-    monkeypatch.setattr(WireLane, "before_lane", None)
-    monkeypatch.setattr(WireLane, "after_lane", None)
-    monkeypatch.setattr(WireLane, "on_lane", None)
+    monkeypatch.setattr(SplitStep, "make_gradient_part", None)
+    monkeypatch.setattr(SplitStep, "make_update_part", None)
+    monkeypatch.setattr(SplitStep, "make_mean_part", None)
     for _ in range(3):
         assert program.is_compiled(state)
         state, _ = program.step(state, batch)
@@ -151,4 +151,4 @@ def _pair(scheme: Scheme) -> Pair:
 def _sent(piece: Any) -> set[str | None]:
     """Returns the exchanges whose collectives are in a compiled piece."""
     found = read_collectives(piece.as_text(), {"site": 2, "host": 2})
-    return {each.exchange for each in found}
+    return {each.scope for each in found}

@@ -11,7 +11,7 @@ import pytest
 
 import diamond
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.clip_and_accumulate import clip_by_global_norm
+from diamond.compiler.step.clipping import clip_by_global_norm
 from diamond.dsl.vocabulary import (
     Call,
     Expert,

@@ -1,4 +1,4 @@
-"""Gradient clipping and gradient accumulation for sharded models.
+"""Gradient clipping by global norm for sharded models.
 
 Clipping runs after gradients are averaged over replicas and before the optimizer. It
 matches `optax.clip_by_global_norm` on the full gradient, even if each device holds only
@@ -6,15 +6,11 @@ a shard. That costs an all-gather of one scalar per sharded parameter and mesh a
 
     g <- g c/|g|  if |g| >= c,   |g|^2 = sum of squares over all parameters
 
-Accumulation splits a device's batch into K microbatches and averages their gradients in
-a `scan`. Only one microbatch's activations are live at a time, but any collectives in
-the gradient computation run K times.
-
 References: R. Pascanu, T. Mikolov and Y. Bengio, "On the difficulty of training
 recurrent neural networks", arXiv 1211.5063, 2012.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -29,7 +25,7 @@ from diamond.compiler.exchange.payloads.sharded_sums import (
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE
-from diamond.compiler.step.task import Batch, Metrics, Params
+from diamond.compiler.step.task import Params
 
 # Suffix of the named scope that identifies the clipping collectives in compiled HLO.
 CLIP_SCOPE = "clip"
@@ -96,64 +92,3 @@ def find_param_sharding_axes(
     """Lists each mesh axis that shards parameters, with those parameters' indices."""
     wires = [mesh_wire(axis.name, axis.size) for axis in axes]
     return find_sharding_axes(wires, [tensor.axes for tensor in tensors])
-
-
-GradientResult = tuple[Metrics, Params, Any]
-"""(metrics including "loss", gradients, updated non-parameter variables)."""
-
-
-def accumulate_gradients(
-    value_and_grad: Callable[[Params, Any, Batch], GradientResult],
-    params: Params,
-    variables: Any,
-    batch: Batch,
-    microbatches: int,
-) -> GradientResult:
-    """Averages metrics and gradients over sequential microbatches.
-
-    Args:
-        value_and_grad: `(params, variables, batch) -> (metrics, gradients, variables)`.
-        params: Parameters, the same for every microbatch.
-        variables: Non-parameter state such as batch statistics, threaded through.
-        batch: Arrays whose leading dim is divisible by `microbatches`.
-        microbatches: Number of equal microbatches.
-
-    Returns:
-        The mean metrics, the mean gradients, and the final variables.
-
-    Example:
-        >>> def step(x, count, batch):
-        ...     return batch["x"].mean(), batch["x"].mean(), count + 1
-        >>> accumulate_gradients(step, 0.0, 0, {"x": jnp.arange(4.0)}, 2)[::2]
-        (Array(1.5, dtype=float32), Array(2, dtype=int32, weak_type=True))
-    """
-    if microbatches == 1:
-        return value_and_grad(params, variables, batch)
-    stacked = split_microbatches(batch, microbatches)
-
-    def add(carry: Any, microbatch: Batch) -> tuple[Any, None]:
-        # Make the parameters depend on the microbatch. Otherwise XLA hoists ZeRO's
-        # all-gather out of the loop, and the full parameters stay in memory throughout.
-        tied_params, microbatch = jax.lax.optimization_barrier((params, microbatch))
-        totals, variables = carry
-        metrics, grads, variables = value_and_grad(tied_params, variables, microbatch)
-        totals = jax.tree.map(
-            lambda total, x: total + x * (1 / microbatches), totals, (metrics, grads)
-        )
-        return (totals, variables), None
-
-    # Trace for the accumulator's shapes: gradients may be sharded unlike `params`.
-    first = {name: array[0] for name, array in stacked.items()}
-    metrics, gradients, _ = jax.eval_shape(value_and_grad, params, variables, first)
-    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), (metrics, gradients))
-    (totals, variables), _ = jax.lax.scan(add, (zeros, variables), stacked)
-    metrics, gradients = totals
-    return metrics, gradients, variables
-
-
-def split_microbatches(batch: Batch, microbatches: int) -> Batch:
-    """Reshapes each array from `[B, ...]` to `[K, B / K, ...]` for K microbatches."""
-    return {
-        name: array.reshape(microbatches, -1, *array.shape[1:])
-        for name, array in batch.items()
-    }

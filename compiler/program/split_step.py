@@ -2,12 +2,12 @@
 
 A mean that is applied some steps later need not block the steps in between. However,
 XLA's CPU backend neither overlaps communication within a program nor runs two programs
-on one device at once. Such means are therefore computed on the "wire lane", a mesh of
-additional devices in the same processes, and a step becomes three programs:
+on one device at once. Such means are therefore computed on "twins", a mesh of
+additional devices in the same processes, and a step is split into three parts:
 
-    before_lane   the gradient, and the gradient exchanges that precede the lane's
-    on_lane       the mean of one exchange
-    after_lane    the rest of the step, using means started in earlier steps
+    gradient   the gradient, and the gradient exchanges that precede the overlapped one
+    mean       the mean of one overlapped exchange, on the twins
+    update     the rest of the step, using means started in earlier steps
 
 The results equal the unsplit step's. `overlapped.py` compiles and dispatches the parts.
 
@@ -25,7 +25,6 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.exchange.contract import Leaves, Tree, keep_state
 from diamond.compiler.plan import APPLY_PENDING, Subject
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.member_step import (
@@ -37,17 +36,17 @@ from diamond.compiler.step.member_step import (
     update_and_exchange,
 )
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
-from diamond.compiler.step.task import Batch
+from diamond.compiler.step.task import Batch, Metrics
 
 Means = dict[str, Leaves]  # Keyed by exchange name.
 
 
 class PartialStep(NamedTuple):
-    """The intermediate results that `before_lane` passes to `after_lane`.
+    """The intermediate results that the gradient part passes to the update part.
 
     Attributes:
-        gradients: Gradient leaves after the exchanges that precede the lane's, with a
-            leading dim for every mesh axis.
+        gradients: Gradient leaves after the exchanges that precede the overlapped one,
+            with a leading dim for every mesh axis.
         rules: Updated rule states of the preceding exchanges.
         mixers: Updated mixer states of the preceding exchanges and of ZeRO compression.
         variables: Non-parameter model state after the forward pass.
@@ -66,22 +65,22 @@ class StepPart(NamedTuple):
     out_specs: Any
 
 
-class WireLane(NamedTuple):
+class SplitStep(NamedTuple):
     """Builds the three parts of an overlapped step.
 
-    The parts take and return `StateArrays` without pending means or lane mixer state,
-    so that no part waits for a lane result that it does not use.
+    The parts take and return `StateArrays` without pending means or twin mixer state,
+    so that no part waits for a result of the twins that it does not use.
 
     Attributes:
         context: The mesh, plan and task to build the parts for.
-        exchanges: The exchanges that run on the lane, by name.
+        exchanges: The exchanges that run on the twins, by name.
     """
 
     context: StepContext
     exchanges: dict[str, BoundExchange]
 
     def select_sent(self, due: DueExchanges, subject: Subject) -> dict[str, int]:
-        """Returns `{name: pattern}` for lane exchanges that start a `subject` mean."""
+        """Returns `{name: pattern}` for the `subject` means that the twins start."""
         return {
             name: pattern
             for name, pattern in sorted(due)
@@ -91,7 +90,7 @@ class WireLane(NamedTuple):
         }
 
     def select_applied(self, due: DueExchanges) -> list[str]:
-        """Returns the names of the lane exchanges that apply their oldest mean."""
+        """Returns the overlapped exchanges that apply their oldest mean."""
         # A rule with a `delay` applies means in separate `APPLY_PENDING` steps. Other
         # rules apply the oldest mean whenever they start a new one.
         return sorted(
@@ -101,37 +100,34 @@ class WireLane(NamedTuple):
             and (pattern == APPLY_PENDING or not self.exchanges[name].rule.delay)
         )
 
-    def before_lane(self, due: DueExchanges) -> StepPart:
+    def make_gradient_part(self, due: DueExchanges) -> StepPart:
         """Builds `(arrays, batch) -> (PartialStep, metrics per batch shard)`."""
         context = self.context
         active = context.select_due(due)
         preceding = self._select_preceding(active)
-        out_specs = (self._before_lane_specs(preceding), context.specs.metrics)
 
-        def body(arrays: StateArrays, batch: Batch) -> tuple[PartialStep, Any]:
+        def body(arrays: StateArrays, batch: Batch) -> tuple[PartialStep, Metrics]:
             """Computes one device's gradients and runs the preceding exchanges."""
             model = context.model
             local = context.drop_replica_dims(arrays)
-            loss, gradients, variables = compute_gradients(local, batch, model, active)
-            values = reduce_compressed(local, gradients, model)
+            result = compute_gradients(local, batch, model, active)
+            values = reduce_compressed(local, result.gradients, model)
             values = exchange_gradients(values, local, model, preceding)
             rules, mixers = self._select_changed(values, preceding)
-            changed = local._replace(rules=rules, mixers=mixers)
-            changed = context.add_replica_dims(changed)
-            losses = add_dims(loss, len(context.specs.metrics))
+            arrays = context.add_replica_dims(
+                local._replace(rules=rules, mixers=mixers, variables=result.variables)
+            )
             # The gradients may differ on every device, so leaving the `shard_map`
             # requires a leading dim per mesh axis.
             leaves = add_dims(values.leaves, self._num_axes)
-            variables = add_dims(variables, len(context.replica_dims.params))
-            return PartialStep(leaves, changed.rules, changed.mixers, variables), losses
+            partial = PartialStep(leaves, arrays.rules, arrays.mixers, arrays.variables)
+            return partial, result.metrics
 
-        def run(arrays: StateArrays, batch: Batch) -> tuple[PartialStep, Any]:
-            in_specs = (self._state_specs, context.specs.for_batch(batch))
-            return context.shard_map(body, in_specs, out_specs)(arrays, batch)  # type: ignore[no-any-return]
+        specs = self._make_partial_specs(preceding)
+        run = context.shard_step(body, self._state_specs, specs)
+        return StepPart(run, (specs, context.specs.metrics))
 
-        return StepPart(run, out_specs)
-
-    def after_lane(self, due: DueExchanges) -> StepPart:
+    def make_update_part(self, due: DueExchanges) -> StepPart:
         """Builds `(arrays, PartialStep, means) -> (arrays, contributions)`.
 
         `means` has an entry for each exchange in `select_applied`. `contributions`
@@ -145,14 +141,14 @@ class WireLane(NamedTuple):
         def body(
             arrays: StateArrays, partial: PartialStep, means: Means
         ) -> tuple[StateArrays, Means]:
-            """Finishes one device's step without communicating on lane exchanges."""
+            """Finishes one device's step without running the overlapped means."""
             arrays = arrays._replace(
                 rules=arrays.rules | partial.rules,
                 mixers=arrays.mixers | partial.mixers,
                 variables=partial.variables,
             )
             local = context.drop_replica_dims(arrays)
-            # Reuse the ordinary step with the lane's mixers stubbed out. A stub returns
+            # Reuse the ordinary step with the twins' mixers stubbed out. A stub returns
             # its input as its state, which is how the contributions are captured.
             stubbed = [(self._stub_communication(b, means), p) for b, p in active]
             stub_states = {bound.mixer_key: () for bound in self.exchanges.values()}
@@ -164,19 +160,19 @@ class WireLane(NamedTuple):
                 values, local, context.task, context.model, stubbed
             )
             contributions = {n: local.mixers[self.exchanges[n].mixer_key] for n in sent}
-            local = local._replace(mixers=self.drop_lane_mixers(local.mixers))
+            local = local._replace(mixers=self._drop_twin_mixers(local.mixers))
             arrays = context.add_replica_dims(local)
             return arrays, add_dims(contributions, self._num_axes)
 
-        mean_specs = self._mean_specs(self.select_applied(due))
-        in_specs = (self._state_specs, self._before_lane_specs(preceding), mean_specs)
+        mean_specs = self._get_mean_specs(self.select_applied(due))
+        in_specs = (self._state_specs, self._make_partial_specs(preceding), mean_specs)
         out_specs = (self._state_specs, dict.fromkeys(sent, self.device_spec))
         return StepPart(context.shard_map(body, in_specs, out_specs), out_specs)
 
-    def on_lane(self, name: str, pattern: int) -> StepPart:
+    def make_mean_part(self, name: str, pattern: int) -> StepPart:
         """Builds `(contribution, mixer state, token) -> (mean, mixer state, token)`.
 
-        The token is a per-device counter that makes each lane program depend on the
+        The token is a per-device counter that makes each mean part depend on the
         previous one. Without it, XLA could run two at once in a single-device process,
         and gloo would mix up their messages.
         """
@@ -189,20 +185,20 @@ class WireLane(NamedTuple):
         ) -> tuple[Leaves, Tree, jax.Array]:
             leaves = drop_dims(contribution, self._num_axes)
             state = drop_dims(state, num_dims)
-            with jax.named_scope(f"{SCOPE}{name}"):
+            with bound.named_scope():
                 mean, state = bound.mixer.mean(leaves, state, pattern)
-            mean = add_dims(mean, self._num_rule_dims(bound))
+            mean = add_dims(mean, self._count_rule_dims(bound))
             return mean, add_dims(state, num_dims), token + 1
 
         in_specs = (self.device_spec, spec, self.device_spec)
-        out_specs = (self._mean_specs([name])[name], spec, self.device_spec)
+        out_specs = (self._get_mean_specs([name])[name], spec, self.device_spec)
         return StepPart(self.context.shard_map(body, in_specs, out_specs), out_specs)
 
     def must_run_unsplit(self, due: DueExchanges) -> bool:
         """Whether this step must run unsplit, with all state on the compute mesh.
 
-        This is the case if a due exchange is not on the lane but shares compression
-        state with a lane exchange from another phase of the schedule.
+        This is the case if a due exchange is not overlapped but shares compression
+        state with an overlapped one from another phase of the schedule.
         """
         return any(
             bound.mixer_key in self.mixer_specs
@@ -212,15 +208,14 @@ class WireLane(NamedTuple):
 
     @property
     def mixer_specs(self) -> dict[str, PartitionSpec]:
-        """The partition spec of each lane mixer's state, by state key."""
+        """The partition spec of each twin mixer's state, by state key."""
         keys = {bound.mixer_key for bound in self.exchanges.values()}
         specs = self.context.specs.state.mixers
         return {key: spec for key, spec in specs.items() if key in keys}
 
-    def drop_lane_mixers(self, mixers: dict[str, Tree]) -> dict[str, Tree]:
-        """Returns the states of the mixers that are not on the lane."""
-        on_lane = self.mixer_specs
-        return {key: state for key, state in mixers.items() if key not in on_lane}
+    def _drop_twin_mixers(self, mixers: dict[str, Tree]) -> dict[str, Tree]:
+        """Returns the states of the mixers that are not on the twins."""
+        return {key: x for key, x in mixers.items() if key not in self.mixer_specs}
 
     @property
     def device_spec(self) -> PartitionSpec:
@@ -231,19 +226,19 @@ class WireLane(NamedTuple):
     def _num_axes(self) -> int:
         return len(self.context.plan.axes)
 
-    def _num_rule_dims(self, bound: BoundExchange) -> int:
+    def _count_rule_dims(self, bound: BoundExchange) -> int:
         return len(self.context.replica_dims.rules[bound.rule_key])
 
     @property
     def _state_specs(self) -> StateArrays:
         specs = self.context.specs.state
-        return specs._replace(mixers=self.drop_lane_mixers(specs.mixers))
+        return specs._replace(mixers=self._drop_twin_mixers(specs.mixers))
 
-    def _mean_specs(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
+    def _get_mean_specs(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
         specs = self.context.specs.state.rules
         return {name: specs[self.exchanges[name].rule_key] for name in names}
 
-    def _before_lane_specs(self, preceding: ActiveExchanges) -> PartialStep:
+    def _make_partial_specs(self, preceding: ActiveExchanges) -> PartialStep:
         leaves: Any = self.device_spec
         state = self.context.specs.state
         rules, mixers = self._select_changed(state, preceding)
@@ -252,7 +247,7 @@ class WireLane(NamedTuple):
     def _select_changed(
         self, values: StepValues | StateArrays, preceding: ActiveExchanges
     ) -> tuple[dict[str, Tree], dict[str, Tree]]:
-        """Returns the `rules` and `mixers` entries that `before_lane` updates."""
+        """Returns the `rules` and `mixers` entries that the gradient part updates."""
         exchange_keys = {bound.mixer_key for bound in self.context.exchanges}
         # A mixer entry that belongs to no exchange is ZeRO's compression state.
         mixers = {k: x for k, x in values.mixers.items() if k not in exchange_keys}
@@ -263,7 +258,7 @@ class WireLane(NamedTuple):
         return rules, mixers
 
     def _select_preceding(self, active: ActiveExchanges) -> ActiveExchanges:
-        """Returns the gradient exchanges that run before the first one on the lane."""
+        """Returns the gradient exchanges that run before the first overlapped one."""
         exchanges = select_exchanges(active, "gradients")
         for index, (bound, _) in enumerate(exchanges):
             if bound.exchange.name in self.exchanges:
@@ -271,7 +266,7 @@ class WireLane(NamedTuple):
         return exchanges
 
     def _stub_communication(self, bound: BoundExchange, means: Means) -> BoundExchange:
-        """Replaces a lane exchange with a variant that does not communicate.
+        """Replaces an overlapped exchange with a variant that does not communicate.
 
         The stub mixer returns its input as both mean and state, and the stub rule
         applies the entry of `means`, if any. Other exchanges are returned unchanged.
@@ -283,7 +278,7 @@ class WireLane(NamedTuple):
         assert pending is not None
         mean = means.get(bound.exchange.name)
         if mean is not None:
-            mean = drop_dims(mean, self._num_rule_dims(bound))
+            mean = drop_dims(mean, self._count_rule_dims(bound))
 
         def apply_mean(
             values: Leaves, stub_mean: Leaves, params: Leaves, state: Tree
@@ -306,8 +301,8 @@ class WireLane(NamedTuple):
         )
 
 
-def find_lane_exchanges(exchanges: Sequence[BoundExchange]) -> dict[str, BoundExchange]:
-    """Selects the exchanges that can run on the lane.
+def select_overlappable(exchanges: Sequence[BoundExchange]) -> dict[str, BoundExchange]:
+    """Selects the exchanges that can run on the twins.
 
     Args:
         exchanges: All exchanges of a plan, from the innermost mesh axis outward.
@@ -321,11 +316,11 @@ def find_lane_exchanges(exchanges: Sequence[BoundExchange]) -> dict[str, BoundEx
         if bound.rule.pending_means is not None
         and bound.wire.size > 1
         and bound.mixer.server is None
-        # Lane mixers are not notified when an outer axis changes the parameters.
+        # Twin mixers are not notified when an outer axis changes the parameters.
         and bound.mixer.on_outer_move is keep_state
     ]
     gradient_axes = [b.wire.axis for b in delayed if b.exchange.subject == "gradients"]
-    # A step sends gradients to the lane once, so of several delayed exchanges of
+    # A step sends gradients to the twins once, so of several delayed exchanges of
     # gradients only the outermost runs there.
     eligible = [
         bound
@@ -333,6 +328,6 @@ def find_lane_exchanges(exchanges: Sequence[BoundExchange]) -> dict[str, BoundEx
         if bound.exchange.subject == "parameters"
         or bound.wire.axis == gradient_axes[-1]
     ]
-    # Exchanges that share a rule state must be on the lane together or not at all.
+    # Exchanges that share a rule state must be on the twins together or not at all.
     blocked_rules = {bound.rule_key for bound in exchanges if bound not in eligible}
     return {b.exchange.name: b for b in eligible if b.rule_key not in blocked_rules}

@@ -1,0 +1,99 @@
+"""Gradient accumulation over microbatches.
+
+Accumulation splits a device's batch into K microbatches and averages their gradients in
+a `scan`. Only one microbatch's activations are live at a time, but any collectives in
+the gradient computation run K times.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from diamond.compiler.step.model_variables import Variables
+from diamond.compiler.step.task import Batch, Metrics, Params
+
+LossWithAux = tuple[jax.Array, tuple[Metrics, Variables]]
+
+
+class GradientResult(NamedTuple):
+    """The metrics including "loss", the gradients, and the updated model variables."""
+
+    metrics: Metrics
+    gradients: Params
+    variables: Variables
+
+
+GradientFn = Callable[[Params, Variables, Batch], GradientResult]
+
+
+def make_gradient_fn(loss: Callable[..., LossWithAux]) -> Callable[..., GradientResult]:
+    """Differentiates a loss with respect to its first argument."""
+
+    def gradient_fn(*args: Any) -> GradientResult:
+        gradients, (metrics, variables) = jax.grad(loss, has_aux=True)(*args)
+        return GradientResult(metrics, gradients, variables)
+
+    return gradient_fn
+
+
+def accumulate_gradients(
+    gradient_fn: GradientFn,
+    params: Params,
+    variables: Variables,
+    batch: Batch,
+    num_microbatches: int,
+) -> GradientResult:
+    """Averages metrics and gradients over sequential microbatches.
+
+    Args:
+        gradient_fn: `(params, variables, batch) -> (metrics, gradients, variables)`.
+        params: Parameters, the same for every microbatch.
+        variables: Non-parameter state such as batch statistics, threaded through.
+        batch: Arrays whose leading dim is divisible by `num_microbatches`.
+        num_microbatches: Number of equal microbatches.
+
+    Returns:
+        The mean metrics, the mean gradients, and the final variables.
+
+    Example:
+        >>> def step(x, count, batch):
+        ...     return batch["x"].mean(), batch["x"].mean(), count + 1
+        >>> result = accumulate_gradients(step, 0.0, 0, {"x": jnp.arange(4.0)}, 2)
+        >>> float(result.gradients), int(result.variables)
+        (1.5, 2)
+    """
+    if num_microbatches == 1:
+        return gradient_fn(params, variables, batch)
+    microbatches = split_microbatches(batch, num_microbatches)
+
+    def add_microbatch(carry: Any, microbatch: Batch) -> tuple[Any, None]:
+        # Make the parameters depend on the microbatch. Otherwise XLA hoists ZeRO's
+        # all-gather out of the loop, and the full parameters stay in memory throughout.
+        tied_params, microbatch = jax.lax.optimization_barrier((params, microbatch))
+        totals, variables = carry
+        metrics, grads, variables = gradient_fn(tied_params, variables, microbatch)
+        totals = jax.tree.map(
+            lambda total, x: total + x * (1 / num_microbatches),
+            totals,
+            (metrics, grads),
+        )
+        return (totals, variables), None
+
+    # Trace for the accumulator's shapes: gradients may be sharded unlike `params`.
+    first = {name: array[0] for name, array in microbatches.items()}
+    metrics, gradients, _ = jax.eval_shape(gradient_fn, params, variables, first)
+    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), (metrics, gradients))
+    ((metrics, gradients), variables), _ = jax.lax.scan(
+        add_microbatch, (zeros, variables), microbatches
+    )
+    return GradientResult(metrics, gradients, variables)
+
+
+def split_microbatches(batch: Batch, num_microbatches: int) -> Batch:
+    """Reshapes each array from `[B, ...]` to `[K, B / K, ...]` for K microbatches."""
+    return {
+        name: array.reshape(num_microbatches, -1, *array.shape[1:])
+        for name, array in batch.items()
+    }
