@@ -144,9 +144,8 @@ def _run_tick(
     """Runs this stage's entry in a schedule row, then communicates the results."""
     rank = group.rank
     tick = StageTick(*(field[rank] for field in row))
-    carry, outbox = jax.lax.switch(
-        tick.kind_index, stage.make_branches(ticks), carry, tick
-    )
+    branches = stage.make_branches(ticks)
+    carry, outbox = jax.lax.switch(tick.kind_index, branches, carry, tick)
 
     def transfer(x: jax.Array, offset: int, buffer: jax.Array, slot: int) -> Any:
         """Sends `x` to stage `rank + offset`, and stores any arrival in `slot`."""
@@ -203,11 +202,9 @@ def _merge_variables(
             delta = jax.lax.dynamic_update_slice_in_dim(zeros, delta, start, 0)
         return full + group.sum(delta)
 
-    def join_variables(stage_vars: StageVariables) -> Any:
+    def to_dict(stage_vars: StageVariables) -> Any:
         if BLOCKS not in variables:
             return stage_vars.ends
         return {**stage_vars.ends, BLOCKS: stage_vars.blocks}
 
-    return jax.tree.map(
-        add_updates, variables, join_variables(before), join_variables(after)
-    )
+    return jax.tree.map(add_updates, variables, to_dict(before), to_dict(after))

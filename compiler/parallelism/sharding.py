@@ -38,9 +38,7 @@ def shard_tensors(
     """
     axis_sizes = {axis.name: axis.size for axis in axes}
     # ZeRO goes last because it subdivides the shards of the other strategies.
-    zero_last = sorted(
-        axes, key=lambda axis: isinstance(axis.strategy, vocabulary.Zero)
-    )
+    zero_last = sorted(axes, key=lambda a: isinstance(a.strategy, vocabulary.Zero))
     for axis in zero_last:
         tensors = [_shard_tensor(tensor, axis, axis_sizes) for tensor in tensors]
     return tuple(tensors)

@@ -103,10 +103,8 @@ class ZeroGroup(DeviceGroup):
         def take_shard(x: jax.Array, dim: int | None) -> jax.Array:
             if dim is None:
                 return x
-            shard_size = x.shape[dim] // self.size
-            return jax.lax.dynamic_slice_in_dim(
-                x, self.rank * shard_size, shard_size, dim
-            )
+            length = x.shape[dim] // self.size
+            return jax.lax.dynamic_slice_in_dim(x, self.rank * length, length, dim)
 
         leaves, treedef = jax.tree.flatten(params)
         pairs = zip(leaves, self.dims, strict=True)

@@ -299,9 +299,11 @@ def _describe_unreached(plan: Plan, reached: DueExchanges) -> Iterator[str]:
     for exchange in plan.exchanges:
         name = exchange.name
         if name in dict(reached):
-            for pattern in dict.fromkeys(exchange.cycle):
-                if (name, pattern) not in reached:
-                    yield f"{name}, pattern {pattern}, which the run never reaches"
+            yield from (
+                f"{name}, pattern {pattern}, which the run never reaches"
+                for pattern in dict.fromkeys(exchange.cycle)
+                if (name, pattern) not in reached
+            )
         elif exchange.first_due_step is None:
             yield f"{name}, which is not due at any step of its phase"
         else:

@@ -46,9 +46,9 @@ def parse_groups(line: str, num_devices: int) -> Groups | None:
         return _parse_mesh_groups(match[1], match[2], num_devices)
     if match := _IOTA_GROUPS.search(line):
         group_shape, iota_shape, permutation = map(_parse_ints, match.groups(""))
-        device_ids = np.arange(math.prod(iota_shape)).reshape(iota_shape)
-        device_ids = device_ids.transpose(permutation) if permutation else device_ids
-        return _freeze_groups(device_ids.reshape(group_shape).tolist())
+        ids = np.arange(math.prod(iota_shape)).reshape(iota_shape)
+        ids = ids.transpose(permutation) if permutation else ids
+        return _freeze_groups(ids.reshape(group_shape).tolist())
     # HLO treats an empty list as one group of all devices.
     rows = _parse_rows(_LIST_GROUPS.search(line) or _PAIRS.search(line))
     return _freeze_groups(rows) if rows else _freeze_groups([range(num_devices)])
@@ -66,10 +66,10 @@ def find_spanned_axes(groups: Groups, mesh_shape: Shape) -> list[int]:
 
 def make_axis_groups(mesh_shape: Shape, axes: Sequence[int]) -> Groups:
     """Returns the groups of a collective that spans the given mesh axes entirely."""
-    device_ids = np.arange(math.prod(mesh_shape)).reshape(mesh_shape)
-    device_ids = np.moveaxis(device_ids, axes, range(-len(axes), 0))
+    ids = np.arange(math.prod(mesh_shape)).reshape(mesh_shape)
+    ids = np.moveaxis(ids, axes, range(-len(axes), 0))
     return _freeze_groups(
-        device_ids.reshape(-1, math.prod(mesh_shape[a] for a in axes)).tolist()
+        ids.reshape(-1, math.prod(mesh_shape[a] for a in axes)).tolist()
     )
 
 

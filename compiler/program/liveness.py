@@ -169,9 +169,7 @@ def _mark_fused(ops: list[OpNode], direct_results: set[ArrayNode]) -> None:
 
 def _has_large_operands(op: OpNode, array: ArrayNode) -> bool:
     """Whether `array` is computed from several arrays of at least half its size."""
-    large_operands = [
-        operand for operand in op.inputs if 2 * operand.num_bytes >= array.num_bytes
-    ]
+    large_operands = [x for x in op.inputs if 2 * x.num_bytes >= array.num_bytes]
     # Arguments are recorded with size 0, so assume that they are large.
     has_argument = any(operand.is_argument for operand in op.inputs)
     return len(large_operands) > 1 or (has_argument and len(op.inputs) > 1)

@@ -50,8 +50,7 @@ def split_devices(
 
     A device and its twin share a process, so copies between them avoid the network.
     """
-    compute_devices: list[jax.Device] = []
-    twin_devices: list[jax.Device] = []
+    compute_devices, twin_devices = [], []
     for process in dict.fromkeys(device.process_index for device in devices):
         local_devices = [d for d in devices if d.process_index == process]
         compute_devices += local_devices[: len(local_devices) // 2]

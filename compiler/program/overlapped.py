@@ -11,7 +11,7 @@ it. Mixer state is stored on the twins, and pending means are part of the rule s
 `due` is the set of `(exchange name, pattern index)` pairs scheduled at a step.
 """
 
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, NamedTuple
 
 import jax
@@ -66,9 +66,10 @@ class OverlappedExecutables(Executables):
             if bound.rule.pending_means is not None
         }
         # Each part is compiled on first use.
-        self._gradient_parts: dict[DueExchanges, Compiled] = {}
-        self._mean_parts: dict[DueExchanges, Compiled] = {}
-        self._update_parts: dict[DueExchanges, Compiled] = {}
+        self._gradient_executable = cache(self._compile_gradient)
+        self._mean_executable = cache(self._compile_mean)
+        self._update_executable = cache(self._compile_update)
+        self._compiled_updates: set[DueExchanges] = set()
         # The token is threaded through all mean parts to serialize them.
         zeros = np.zeros(twin_mesh.devices.shape, np.uint32)
         sharding = NamedSharding(twin_mesh, self._step.device_spec)
@@ -99,18 +100,18 @@ class OverlappedExecutables(Executables):
         state, twin_state = self._detach_twin_state(arrays)
         due_means = self._select_due_means(due, twin_state)
         # Gradients are sent before the optimizer update, and parameters after it.
-        partial, metrics = self._compile_gradient(due)(state, batch)
+        partial, metrics = self._gradient_executable(due)(state, batch)
         for name, pattern in self._step.select_sent(due, "gradients").items():
             gradients = self._step.exchanges[name].get_leaves(partial.gradients)
             twin_state = self._start_mean(twin_state, name, pattern, gradients)
-        state, sent = self._compile_update(due)(state, partial, due_means)
+        state, sent = self._update_executable(due)(state, partial, due_means)
         for name, pattern in self._step.select_sent(due, "parameters").items():
             twin_state = self._start_mean(twin_state, name, pattern, sent[name])
         return self._attach_twin_state(state, twin_state), metrics
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether `run` can execute this step without compiling."""
-        return due in self._update_parts or super().is_compiled(due)
+        return due in self._compiled_updates or super().is_compiled(due)
 
     def compile_step_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
         """Returns a step's executables, with the means last, compiling as needed."""
@@ -118,8 +119,8 @@ class OverlappedExecutables(Executables):
             return super().compile_step_parts(due)
         patterns = self._step.select_sent(due, "gradients")
         patterns |= self._step.select_sent(due, "parameters")
-        means = [self._compile_mean(name, patterns[name]) for name in patterns]
-        return (self._compile_gradient(due), self._compile_update(due), *means)
+        means = [self._mean_executable(name, patterns[name]) for name in patterns]
+        return (self._gradient_executable(due), self._update_executable(due), *means)
 
     @cached_property
     def arrays(self) -> StateArrays:
@@ -135,7 +136,7 @@ class OverlappedExecutables(Executables):
         """Dispatches a mean on the twins, and queues its future result."""
         bound = self._step.exchanges[name]
         values = self._transfer(values, self._twin_mesh)
-        mean, mixer_state, self._token = self._compile_mean(name, pattern)(
+        mean, mixer_state, self._token = self._mean_executable(name, pattern)(
             values, state.mixers[bound.mixer_key], self._token
         )
         # A queue has a fixed length: the new mean displaces the oldest.
@@ -189,39 +190,32 @@ class OverlappedExecutables(Executables):
         return jax.tree.map(copy, tree)
 
     def _compile_gradient(self, due: DueExchanges) -> Compiled:
-        if due not in self._gradient_parts:
-            # The state is not donated, because the update part reads it too.
-            state, _ = self._detach_twin_state(self.arrays)
-            part = self._step.make_gradient_part(due)
-            compiled = self._compile(part, due, self._mesh, state, self.batch)
-            self._gradient_parts[due] = compiled
-        return self._gradient_parts[due]
+        # The state is not donated, because the update part reads it too.
+        state, _ = self._detach_twin_state(self.arrays)
+        part = self._step.make_gradient_part(due)
+        return self._compile(part, due, self._mesh, state, self.batch)
 
     def _compile_update(self, due: DueExchanges) -> Compiled:
-        if due not in self._update_parts:
-            part = self._step.make_update_part(due)
-            args = self._infer_update_args(due)
-            compiled = self._compile(part, due, self._mesh, *args, donate=(0,))
-            self._update_parts[due] = compiled
-        return self._update_parts[due]
+        part = self._step.make_update_part(due)
+        args = self._infer_update_args(due)
+        self._compiled_updates.add(due)
+        return self._compile(part, due, self._mesh, *args, donate=(0,))
 
     def _compile_mean(self, name: str, pattern: int) -> Compiled:
         due = frozenset([(name, pattern)])
-        if due not in self._mean_parts:
-            # Infer the input shapes from the part that produces the contribution.
-            bound = self._step.exchanges[name]
-            state, partial, means = self._infer_update_args(due)
-            if bound.exchange.subject == "parameters":
-                update = self._step.make_update_part(due).run
-                _, contributions = jax.eval_shape(update, state, partial, means)
-                values = contributions[name]
-            else:
-                values = bound.get_leaves(partial.gradients)
-            values = add_shardings(values, self._step.device_spec, self._twin_mesh)
-            args = values, self.arrays.mixers[bound.mixer_key], self._token
-            part = self._twin_step.make_mean_part(name, pattern)
-            self._mean_parts[due] = self._compile(part, due, self._twin_mesh, *args)
-        return self._mean_parts[due]
+        # Infer the input shapes from the part that produces the contribution.
+        bound = self._step.exchanges[name]
+        state, partial, means = self._infer_update_args(due)
+        if bound.exchange.subject == "parameters":
+            update = self._step.make_update_part(due).run
+            _, contributions = jax.eval_shape(update, state, partial, means)
+            values = contributions[name]
+        else:
+            values = bound.get_leaves(partial.gradients)
+        values = add_shardings(values, self._step.device_spec, self._twin_mesh)
+        args = values, self.arrays.mixers[bound.mixer_key], self._token
+        part = self._twin_step.make_mean_part(name, pattern)
+        return self._compile(part, due, self._twin_mesh, *args)
 
     def _infer_update_args(
         self, due: DueExchanges

@@ -141,8 +141,7 @@ def apply_gradients(
 ) -> StateArrays:
     """Runs phases 2 to 5 on the gradients from `compute_gradients`."""
     values = reduce_compressed(state, gradients, model)
-    gradient_exchanges = select_exchanges(active, "gradients")
-    values = exchange_gradients(values, state, model, gradient_exchanges)
+    values = exchange_gradients(values, state, model, active)
     return update_and_exchange(values, state, task, model, active)
 
 
@@ -163,9 +162,9 @@ def reduce_compressed(
 def exchange_gradients(
     values: StepValues, state: StateArrays, model: ShardedModel, active: ActiveExchanges
 ) -> StepValues:
-    """Runs phase 2. `active` must contain only gradient exchanges."""
+    """Runs phase 2."""
     old_leaves = jax.tree.leaves(model.to_owned(state.params))
-    for bound, pattern in active:
+    for bound, pattern in select_exchanges(active, "gradients"):
         with bound.named_scope():
             values = _run_exchange(values, old_leaves, bound, pattern)
     return values

@@ -112,10 +112,11 @@ def average_variables(
             is_float(leaf) and not (is_statistic and is_pooled)
             for leaf, is_statistic in zip(leaves, are_statistics, strict=True)
         ]
-        if any(needs_mean):
-            with jax.named_scope(f"{SCOPE}{axis.name}.{VARIABLES_SCOPE}"):
-                wire = mesh_wire(axis.name, axis.size)
-                leaves = _average_leaves(leaves, needs_mean, wire)
+        if not any(needs_mean):
+            continue
+        wire = mesh_wire(axis.name, axis.size)
+        with jax.named_scope(f"{SCOPE}{axis.name}.{VARIABLES_SCOPE}"):
+            leaves = _average_leaves(leaves, needs_mean, wire)
     return model.start_next_step(jax.tree.unflatten(treedef, leaves))
 
 

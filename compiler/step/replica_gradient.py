@@ -268,8 +268,6 @@ class ShardedModel(NamedTuple):
 
     def _stop_frozen(self, params: Params) -> Params:
         """Stops the gradients of frozen parameters, so that they are never sent."""
-        if all(tensor.needs_gradient for tensor in self.tensors):
-            return params
         leaves, treedef = jax.tree.flatten(params)
         pairs = zip(leaves, self.tensors, strict=True)
         leaves = [x if t.needs_gradient else jax.lax.stop_gradient(x) for x, t in pairs]

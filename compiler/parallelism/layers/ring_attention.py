@@ -260,9 +260,8 @@ def _backward(
     # values, and keeps the ones received in the forward pass in memory.
     (q, k, v, out, lse), d_out = jax.lax.optimization_barrier((residuals, d_out))
     delta = jnp.sum(widen_to_fp32(out) * widen_to_fp32(d_out), axis=-1).swapaxes(1, 2)
-    early, late = QueryResiduals(
-        _scale_by_head_dim(q), lse, d_out, delta
-    ).split_chunks()
+    local_queries = QueryResiduals(_scale_by_head_dim(q), lse, d_out, delta)
+    early, late = local_queries.split_chunks()
 
     # The local keys contribute the same three products as in the forward pass.
     local_kv = KeyValue(k, v)

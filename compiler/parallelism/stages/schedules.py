@@ -38,9 +38,7 @@ def gpipe(num_stages: int, num_microbatches: int) -> ScheduleTable:
     """
     forwards = [Work("F", m) for m in range(num_microbatches)]
     backwards = [Work("B", m) for m in reversed(range(num_microbatches))]
-    return schedule_work(
-        [forwards + backwards] * num_stages, num_microbatches, num_chunks=1
-    )
+    return schedule_work([forwards + backwards] * num_stages, num_microbatches)
 
 
 def one_f_one_b(num_stages: int, num_microbatches: int) -> ScheduleTable:
@@ -58,9 +56,7 @@ def one_f_one_b(num_stages: int, num_microbatches: int) -> ScheduleTable:
         >>> table.bubble, table.max_live_inputs(0), table.max_live_inputs(1)
         (0.2, 2, 1)
     """
-    return schedule_work(
-        _order_1f1b(num_stages, num_microbatches), num_microbatches, num_chunks=1
-    )
+    return schedule_work(_order_1f1b(num_stages, num_microbatches), num_microbatches)
 
 
 def interleaved(

@@ -94,9 +94,7 @@ def split_backward(
         env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
         env |= dict(zip(residual_vars, residuals, strict=True))
         _run_equations(w_eqns, env)
-        return jax.tree.unflatten(
-            weight_tree, [_read_value(var, env) for var in d_weights]
-        )
+        return jax.tree.unflatten(weight_tree, [_read_value(g, env) for g in d_weights])
 
     shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in residual_vars]
     return SplitBackward(shapes, forward, weight_vjp)
@@ -106,15 +104,11 @@ def _plan_weight_pass(
     jaxpr: core.Jaxpr, b_eqns: Equations, weight_vars: list[Any], d_weights: list[Any]
 ) -> tuple[Equations, list[Any]]:
     """Returns W's equations, and the variables that B must save as residuals."""
-    deferred = [
-        eqn for eqn in _select_needed(jaxpr.eqns, d_weights) if eqn not in b_eqns
-    ]
+    deferred = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
     # W recomputes values that depend only on the weights, such as bf16 copies. Saving
     # them would take as much memory as the weights for each waiting microbatch.
     weight_derived = _find_computable(jaxpr.eqns, {*weight_vars, *jaxpr.constvars})
-    recomputable = [
-        eqn for eqn in b_eqns if _collect_inputs([eqn]).issubset(weight_derived)
-    ]
+    recomputable = [eqn for eqn in b_eqns if _collect_inputs([eqn]) <= weight_derived]
     recomputed = _select_needed(recomputable, _collect_inputs(deferred))
     w_eqns = [eqn for eqn in jaxpr.eqns if eqn in deferred or eqn in recomputed]
 
@@ -138,7 +132,7 @@ def _find_computable(eqns: Iterable[core.JaxprEqn], sources: Vars) -> Vars:
     """Returns `sources` and every variable that depends on them alone."""
     computable = set(sources)
     for eqn in eqns:
-        if _collect_inputs([eqn]).issubset(computable):
+        if _collect_inputs([eqn]) <= computable:
             computable.update(eqn.outvars)
     return computable
 

@@ -91,7 +91,7 @@ class ScheduleTable:
 
 
 def schedule_work(
-    orders: Sequence[Sequence[Work]], num_microbatches: int, num_chunks: int
+    orders: Sequence[Sequence[Work]], num_microbatches: int, num_chunks: int = 1
 ) -> ScheduleTable:
     """Builds a table by starting each operation as soon as its inputs are ready.
 
@@ -154,9 +154,7 @@ def verify_table(table: ScheduleTable) -> None:
     done: WorkKeys = set()
     for tick, column in enumerate(table.ticks):
         for stage, work in enumerate(column):
-            if work and not is_ready(
-                work, stage, table.num_stages, table.num_chunks, done
-            ):
+            if work and not is_ready(work, stage, len(column), table.num_chunks, done):
                 raise ValueError(
                     f"tick {tick}, stage {stage}: {_describe_work(work)} runs before "
                     "its inputs are ready"
