@@ -53,9 +53,8 @@ with k choices per token instead of one.
 """
 
 import math
-from collections.abc import Sequence
 from fractions import Fraction
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -78,13 +77,6 @@ class ExpertGroup(DeviceGroup):
     def from_experts(self, outputs: jax.Array) -> jax.Array:
         """Sends expert outputs back: `[E/N, N C, width]` -> `[E, C, width]`."""
         return self.all_to_all(outputs, 1, 0)
-
-    def sum_unsharded(self, is_expert: Sequence[bool], gradients: Any) -> Any:
-        """All-reduces the gradient leaves for which `is_expert` is False."""
-        leaves, treedef = jax.tree.flatten(gradients)
-        pairs = zip(leaves, is_expert, strict=True)
-        leaves = [g if is_sharded else self.sum(g) for g, is_sharded in pairs]
-        return jax.tree.unflatten(treedef, leaves)
 
 
 class ExpertSlots(NamedTuple):

@@ -31,8 +31,7 @@ from collections.abc import Mapping, Sequence
 
 import jax
 
-from diamond.compiler.plan import MeshAxis
-from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.plan import MeshAxis, find_strategy_axis
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.finding import format_near_multiples
 

@@ -66,8 +66,7 @@ from diamond.compiler.parallelism.stages.stage import (
     write_slot,
 )
 from diamond.compiler.parallelism.stages.ticks import TickRange, split_ticks
-from diamond.compiler.plan import MeshAxis
-from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.plan import MeshAxis, find_strategy_axis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 

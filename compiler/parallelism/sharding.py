@@ -12,6 +12,7 @@ A parameter with no suitable dim is replicated. The result is recorded in
 `TensorSpec.cuts`, which lists the mesh axes of each dim like a `PartitionSpec`.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -126,13 +127,8 @@ def compute_global_indices(
     indices: jax.Array = jnp.uint32(0)
     for size, axes in zip(tensor.shape, _list_axes_per_dim(tensor), strict=True):
         # Several axes may shard one dim. The first axis varies slowest.
-        rank = jnp.int32(0)
-        num_shards = 1
-        for axis in axes:
-            rank = rank * axis_sizes[axis] + jax.lax.axis_index(axis)
-            num_shards *= axis_sizes[axis]
-        shard_size = size // num_shards
-        coords = rank * shard_size + jnp.arange(shard_size)
+        shard_size = size // math.prod(axis_sizes[axis] for axis in axes)
+        coords = jax.lax.axis_index(axes) * shard_size + jnp.arange(shard_size)
         # Append this dim to the row-major index.
         indices = indices[..., None] * jnp.uint32(size) + coords.astype(jnp.uint32)
     return indices

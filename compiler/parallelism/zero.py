@@ -55,6 +55,7 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
+from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import (
     move_as_bits,
@@ -66,9 +67,6 @@ from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.layers import get_layer_name
-
-Leaves = list[jax.Array]
-Tree = Any
 
 # Primitives that merely reshape or cast. Saving their outputs for the backward pass
 # could keep a gathered parameter in memory.
@@ -91,6 +89,11 @@ class ZeroGroup(DeviceGroup):
     stage: int
     dims: tuple[int | None, ...]
     buckets: tuple[tuple[int, ...], ...]
+
+    @property
+    def are_sharded(self) -> list[bool]:
+        """Whether each parameter is sharded over the axis."""
+        return [dim is not None for dim in self.dims]
 
     def get_dims(self, indices: Sequence[int]) -> tuple[int, ...]:
         """Returns the sharded dim of each parameter in a bucket."""
@@ -143,14 +146,8 @@ class ZeroGroup(DeviceGroup):
 
     def reduce_scatter(self, gradients: Tree) -> Tree:
         """Sums full gradients across devices and returns this device's shards."""
-        return self._map_buckets(self.sum_unsharded(gradients), self._scatter_bucket)
-
-    def sum_unsharded(self, gradients: Tree) -> Tree:
-        """All-reduces the gradients of replicated parameters only."""
-        leaves, treedef = jax.tree.flatten(gradients)
-        pairs = zip(leaves, self.dims, strict=True)
-        leaves = [self.sum(g) if dim is None else g for g, dim in pairs]
-        return jax.tree.unflatten(treedef, leaves)
+        gradients = self.sum_unsharded(gradients, self.are_sharded)
+        return self._map_buckets(gradients, self._scatter_bucket)
 
     def checkpoint(self, loss_fn: Callable[..., Any], remat: str) -> Callable[..., Any]:
         """Wraps a stage 3 loss so that its backward pass gathers parameters again."""

@@ -16,8 +16,7 @@ from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
-from diamond.compiler.plan import Exchange, MeshAxis, Plan, Subject
-from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.plan import Exchange, MeshAxis, Plan, Subject, find_strategy_axis
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.dsl import vocabulary
 from diamond.dsl.syntax.printer import format_term

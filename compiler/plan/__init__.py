@@ -15,6 +15,7 @@ round-trip through text (see `text.py`). The main nodes are:
 from diamond.compiler.plan.axes import LAYERS as LAYERS
 from diamond.compiler.plan.axes import MeshAxis as MeshAxis
 from diamond.compiler.plan.axes import TensorSpec as TensorSpec
+from diamond.compiler.plan.axes import find_strategy_axis as find_strategy_axis
 from diamond.compiler.plan.axes import to_local_tensor as to_local_tensor
 from diamond.compiler.plan.exchanges import APPLY_PENDING as APPLY_PENDING
 from diamond.compiler.plan.exchanges import CORRECT_DRIFT as CORRECT_DRIFT

@@ -78,9 +78,6 @@ def build_program(
 
 
 def _make_plan_mesh(plan: Plan, devices: list[jax.Device]) -> Mesh:
-    if not plan.axes:
-        # A scheme without a mesh runs on one device, under a placeholder axis.
-        return make_mesh((1,), ("device",), devices[:1])
-    sizes = tuple(axis.size for axis in plan.axes)
-    names = tuple(axis.name for axis in plan.axes)
-    return make_mesh(sizes, names, devices[: plan.num_devices])
+    # A scheme without a mesh runs on one device, under a placeholder axis.
+    sizes = {axis.name: axis.size for axis in plan.axes} or {"device": 1}
+    return make_mesh(tuple(sizes.values()), tuple(sizes), devices[: plan.num_devices])

@@ -35,7 +35,6 @@ from diamond.dsl.diagnostics.wording import (
     format_table,
 )
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary import OneBit
 
 # Descriptions of per-step traffic, keyed by the last component of its scope name.
 _TRAFFIC_PURPOSES = {
@@ -209,12 +208,13 @@ def _describe_patterns(exchange: Exchange) -> list[str]:
 
 
 def _format_compression(codec: vocabulary.Compression) -> str:
-    if not isinstance(codec, OneBit):
+    if not isinstance(codec, vocabulary.OneBit):
         return format_term(codec)
     # The two phases of 1-bit Adam differ only in `start`. Reset it to the default,
     # which is not printed, and name the phase instead.
     phase = "plain Adam" if codec.start else "momentum as signs"
-    return f"{format_term(replace(codec, start=OneBit().start))}: {phase}"
+    term = format_term(replace(codec, start=vocabulary.OneBit().start))
+    return f"{term}: {phase}"
 
 
 def _format_timing(exchange: Exchange) -> str:

@@ -250,5 +250,4 @@ def _gather_axis(x: jax.Array, axis: str) -> jax.Array:
 
     gather = custom_vjp(all_gather)
     gather.defvjp(lambda x: (all_gather(x), None), backward)
-    gathered: jax.Array = gather(x)
-    return gathered
+    return gather(x)

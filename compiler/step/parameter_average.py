@@ -42,7 +42,9 @@ class ParameterAverage:
     def __init__(self, decay: float, shardings: Params) -> None:
         self._decay = decay
         self._shardings = shardings
-        self._init = jax.jit(_copy_tree, out_shardings=shardings)
+        self._init = jax.jit(
+            lambda params: jax.tree.map(jnp.copy, params), out_shardings=shardings
+        )
         self._update = jax.jit(self._blend, out_shardings=shardings, donate_argnums=0)
 
     def shapes(self, params: Params) -> Params:
@@ -77,7 +79,3 @@ class ParameterAverage:
             return decay * old + (1 - decay) * new
 
         return jax.tree.map(blend_leaf, average, params)
-
-
-def _copy_tree(params: Params) -> Params:
-    return jax.tree.map(jnp.copy, params)

@@ -31,8 +31,12 @@ from diamond.compiler.parallelism.zero_compressed import (
     CompressedReduceScatter,
     make_compressed_reduce_scatter,
 )
-from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
-from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.plan import (
+    MeshAxis,
+    TensorSpec,
+    find_strategy_axis,
+    to_local_tensor,
+)
 from diamond.compiler.step.accumulation import (
     GradientFn,
     GradientResult,
@@ -169,7 +173,7 @@ class ShardedModel(NamedTuple):
             # Expert gradients are complete, because the all-to-all delivered the tokens
             # of every device. All other layers saw only the local tokens.
             is_expert = [self.groups.expert.axis in t.axes for t in self.tensors]
-            gradients = self.groups.expert.sum_unsharded(is_expert, gradients)
+            gradients = self.groups.expert.sum_unsharded(gradients, is_expert)
         if self.task.variables is not None:
             # XLA fuses independent all-reduces. The barriers keep these separate, so
             # that each compiled collective can be matched to its entry in the plan.
@@ -189,7 +193,8 @@ class ShardedModel(NamedTuple):
             if self.compressed:
                 return result
             # Replicated parameters bypassed the gather, and thus its transpose.
-            return result._replace(gradients=zero.sum_unsharded(result.gradients))
+            gradients = zero.sum_unsharded(result.gradients, zero.are_sharded)
+            return result._replace(gradients=gradients)
         # A pipeline stage uses its parameters at every tick, so ZeRO-3 gathers once.
         params = self._to_full(params)
         result = accumulate_gradients(self._differentiate, params, *inputs)

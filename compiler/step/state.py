@@ -20,8 +20,7 @@ from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.parallelism.zero_compressed import is_compressed_zero
-from diamond.compiler.plan import Plan, TensorSpec
-from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.plan import Plan, TensorSpec, find_strategy_axis
 from diamond.compiler.plan.scopes import name_strategy_scope
 from diamond.compiler.step.bound_exchanges import BoundExchange
 from diamond.compiler.step.task import Params, Task

@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from diamond.compiler.plan import MeshAxis, TensorSpec
-from diamond.compiler.plan.axes import find_strategy_axis
+from diamond.compiler.plan import MeshAxis, TensorSpec, find_strategy_axis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.compiler.step.task import Params, Task
 from diamond.dsl import vocabulary
@@ -113,11 +112,7 @@ def find_partition(
             f"{cause}, which rules out batch statistics, dropout and other "
             "non-parameter variables: use `zero`"
         )
-    specs = tuple(_make_partition_spec(tensor) for tensor in tensors)
+    specs = tuple(
+        PartitionSpec(*(axes or None for axes in tensor.cuts)) for tensor in tensors
+    )
     return XlaPartition(axis.name, specs, name_strategy_scope(axis))
-
-
-def _make_partition_spec(tensor: TensorSpec) -> PartitionSpec:
-    axes_per_dim = tensor.cuts or ((),) * len(tensor.shape)
-    # The tensor axis is the only one that shards parameters, so a dim has at most one.
-    return PartitionSpec(*(axes[0] if axes else None for axes in axes_per_dim))

@@ -13,6 +13,7 @@ models using model parallelism", arXiv 1909.08053, 2019; section 3 calls them f 
 """
 
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -69,6 +70,13 @@ class DeviceGroup:
         with jax.named_scope(self.scope):
             # With one `psum` per leaf, unused sums are eliminated as dead code.
             return jax.tree.map(lambda x: jax.lax.psum(x, self.axis), tree)
+
+    def sum_unsharded(self, gradients: Any, are_sharded: Sequence[bool]) -> Any:
+        """All-reduces the leaves whose parameters are not sharded over the group."""
+        leaves, treedef = jax.tree.flatten(gradients)
+        pairs = zip(leaves, are_sharded, strict=True)
+        leaves = [g if is_sharded else self.sum(g) for g, is_sharded in pairs]
+        return jax.tree.unflatten(treedef, leaves)
 
     def shift(self, tree: Any, offset: int = 1, *, wrap: bool = True) -> Any:
         """Sends a pytree to `rank + offset` and receives one from `rank - offset`.

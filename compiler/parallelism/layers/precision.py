@@ -72,8 +72,7 @@ def fp32_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
 
     einsum = custom_vjp(forward)
     einsum.defvjp(lambda a, b: (forward(a, b), (a, b)), backward)
-    result: jax.Array = einsum(a, b)
-    return result
+    return einsum(a, b)
 
 
 def move_as_bits(
@@ -91,5 +90,4 @@ def move_as_bits(
     if x.dtype != jnp.bfloat16:
         return collective(x)
     bits = collective(jax.lax.bitcast_convert_type(x, jnp.uint16))
-    result: jax.Array = jax.lax.bitcast_convert_type(bits, jnp.bfloat16)
-    return result
+    return jax.lax.bitcast_convert_type(bits, jnp.bfloat16)

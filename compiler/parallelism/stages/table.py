@@ -13,6 +13,7 @@ Chunks are assigned to stages round-robin, so a chunk's index within the model i
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from string import ascii_lowercase
 from typing import Literal, TypeAlias
 
@@ -80,14 +81,9 @@ class ScheduleTable:
         An input is live from F until B, or until W if the backward pass is split.
         """
         last_kind = "W" if self.splits_backward else "B"
-        num_live = peak = 0
-        for work in filter(None, (column[stage] for column in self.ticks)):
-            if work.kind == "F":
-                num_live += 1
-                peak = max(peak, num_live)
-            elif work.kind == last_kind:
-                num_live -= 1
-        return peak
+        changes = {"F": 1, last_kind: -1}
+        kinds = [work.kind for _, s, work in self.iterate_work() if s == stage]
+        return max(accumulate(changes.get(kind, 0) for kind in kinds))
 
 
 def schedule_work(
