@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
-Vars = set[core.Var]
+Vars = set[Any]
 Equations = Sequence[core.JaxprEqn]
 InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
 

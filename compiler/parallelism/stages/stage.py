@@ -354,9 +354,11 @@ def _write_chunk(stacked: Any, chunk: Any, tick: StageTick) -> Any:
 
 
 def _read_slot(buffer: jax.Array, slot: int) -> jax.Array:
-    return jax.lax.dynamic_index_in_dim(buffer, slot, keepdims=False)
+    x: jax.Array = jax.lax.dynamic_index_in_dim(buffer, slot, keepdims=False)
+    return x
 
 
 def write_slot(buffer: jax.Array, x: jax.Array, slot: int) -> jax.Array:
     """Returns `buffer` with `x` stored at the (possibly traced) index `slot`."""
-    return jax.lax.dynamic_update_index_in_dim(buffer, x, slot, 0)
+    updated: jax.Array = jax.lax.dynamic_update_index_in_dim(buffer, x, slot, 0)
+    return updated
