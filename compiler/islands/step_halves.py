@@ -23,7 +23,7 @@ from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.step.clip_and_accumulate import GradientResult
+from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import make_partitioned_gradient
 from diamond.compiler.step.member_step import apply_gradients, compute_gradients
@@ -64,7 +64,7 @@ class StepHalves:
         if self.context.partition is not None:
             self._num_leading_dims = len(plan.replica_axes)
             self._gradient_specs = self.context.specs.per_replica
-        self._gradient_fns: dict[DueExchanges, StepHalfFn[GradientResult]] = {}
+        self._gradient_fns: dict[DueExchanges, StepHalfFn[Tree]] = {}
         self._update_fns: dict[DueExchanges, StepHalfFn[StateArrays]] = {}
 
     def run_gradient_half(
@@ -82,7 +82,8 @@ class StepHalves:
         )
         if due not in self._gradient_fns:
             self._gradient_fns[due] = self._build_gradient_fn(due, arrays, batch)
-        return self._gradient_fns[due](rank, communicate, arrays, batch)
+        outputs = self._gradient_fns[due](rank, communicate, arrays, batch)
+        return GradientResult(*outputs)
 
     def run_update_half(
         self,
