@@ -48,6 +48,8 @@ def build_program(
         ValueError: If there are too few devices, the batch cannot be sharded evenly, or
             `overlap` is set but no communication can be overlapped.
     """
+    # Once the backend has started, compiling can reuse what planning traces.
+    available = list(jax.devices() if devices is None else devices)
     if plan is None:
         plan = plan_scheme(scheme, task, batch_shapes)
     if overlap and not can_overlap(plan):
@@ -56,7 +58,6 @@ def build_program(
             "an all-reduce with `pipelined` or a delayed `local`, and no mesh axis "
             "partitioned by XLA"
         )
-    available = list(jax.devices() if devices is None else devices)
     num_required = plan.num_devices * (2 if overlap else 1)
     if len(available) < num_required:
         mesh_text = " x ".join(f"{axis.name} {axis.size}" for axis in plan.axes)

@@ -171,12 +171,13 @@ def _jit_initializer(
 ) -> Callable[[jax.Array], Any]:
     """Compiles `init(key)` so that its results have the given shardings."""
     leaves = jax.tree.leaves(shardings)
-    if all(s.is_fully_replicated and s.is_fully_addressable for s in leaves):
-        # Every device would sample the same values. Sampling once and copying needs an
-        # executable that does not depend on the mesh, so all schemes can share it.
-        return lambda key: jax.device_put(jax.jit(init)(key), shardings)
-    # A sharded model may not fit on one device, and is initialized into its shards.
-    return jax.jit(init, out_shardings=shardings)
+    if not all(s.is_fully_replicated and s.is_fully_addressable for s in leaves):
+        # A sharded model may not fit on one device, and is initialized into its shards.
+        return jax.jit(init, out_shardings=shardings)
+    # Every device would sample the same values. Sampling once and copying needs an
+    # executable that does not depend on the mesh, so all schemes can share it.
+    sample = jax.jit(init)
+    return lambda key: jax.device_put(sample(key), shardings)
 
 
 def make_shardings(mesh: Mesh, specs: Any) -> Any:

@@ -67,6 +67,7 @@ def accumulate_gradients(
     if num_microbatches == 1:
         return gradient_fn(params, variables, batch)
     microbatches = split_microbatches(batch, num_microbatches)
+    gradient_fn = jax.jit(gradient_fn, inline=True)  # Called twice, but traced once.
 
     def add_microbatch(carry: Any, microbatch: Batch) -> tuple[Any, None]:
         # Make the parameters depend on the microbatch. Otherwise XLA hoists ZeRO's

@@ -16,7 +16,8 @@ If ZeRO compresses gradients, they stay full at every stage until `reduce_compre
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -72,7 +73,8 @@ Residuals = dict[str, Any]
 PipelineFn = Callable[[Params, Variables, Batch], tuple[jax.Array, Params, Variables]]
 
 
-class ShardedModel(NamedTuple):
+@dataclass(frozen=True)
+class ShardedModel:
     """One device's view of a model replica. Methods must run inside `shard_map`.
 
     Attributes:
@@ -93,16 +95,17 @@ class ShardedModel(NamedTuple):
 
     axes: tuple[MeshAxis, ...]
     tensors: tuple[TensorSpec, ...]
-    task: Task
+    task: Task = field(hash=False)  # It contains a dict.
     num_microbatches: int
     remat: str
     precision: str
-    groups: ModelAxes
-    zero: ZeroGroup | None
-    compressed: CompressedReduceScatter | None
-    loss_scale: float
-    loss: Loss | None
-    pipeline: PipelineFn | None
+    # The fields above determine the gradient. The rest are derived from them.
+    groups: ModelAxes = field(compare=False)
+    zero: ZeroGroup | None = field(compare=False)
+    compressed: CompressedReduceScatter | None = field(compare=False)
+    loss_scale: float = field(compare=False)
+    loss: Loss | None = field(compare=False)
+    pipeline: PipelineFn | None = field(compare=False)
 
     def to_owned(self, params: Params) -> Params:
         """Converts stored parameters to the owned layout, without communication."""
@@ -136,6 +139,11 @@ class ShardedModel(NamedTuple):
             Metrics, gradients and updated variables. Gradients are in the owned layout,
             or full if they still have to pass through `reduce_compressed`.
         """
+        return _jit_gradient(self)(params, variables, batch)
+
+    def _value_and_grad(
+        self, params: Params, variables: Variables, batch: Batch
+    ) -> GradientResult:
         if self.task.weighted_loss is not None:
             num_microbatches = self.num_microbatches * count_microbatches(self.axes)
             batch = add_weight_factor(batch, self.axes, self.task, num_microbatches)
@@ -158,7 +166,7 @@ class ShardedModel(NamedTuple):
             self.task.differentiable_gathers,
         )
         assert self.loss is not None
-        model = self._replace(loss=make_cached_loss(self.loss, gathered))
+        model = replace(self, loss=make_cached_loss(self.loss, gathered))
         return model._sum_gradients(params, variables, batch)
 
     def _sum_gradients(
@@ -299,6 +307,13 @@ class ShardedModel(NamedTuple):
         leaves, treedef = jax.tree.flatten(gradients)
         shards, residual = self.compressed.mean(leaves, residuals[key])
         return jax.tree.unflatten(treedef, shards), {key: residual}
+
+
+# Only the latest model is kept, because a task may hold on to initial weights.
+@functools.lru_cache(maxsize=1)
+def _jit_gradient(model: ShardedModel) -> GradientFn:
+    """Lets the plan and all variants of the step share one trace of the gradient."""
+    return jax.jit(model._value_and_grad, inline=True)
 
 
 def shard_model(
