@@ -11,12 +11,14 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from numpy.typing import NDArray
 
 # Bit flags that describe the non-finite values of an array.
 _HAS_NAN = np.int32(1)
 _HAS_INF = np.int32(2)
+# A state with this many values is read on the host faster than its check compiles.
+MAX_VALUES_ON_HOST = 2**16
 
 
 class FiniteCheck:
@@ -53,19 +55,19 @@ class FiniteCheck:
 
 
 def _compute_flags(leaves: list[Any]) -> NDArray[np.int32]:
-    """Returns `_flag_non_finite` of each leaf's local shards, shape `[len(leaves)]`."""
+    """Returns the flags of each leaf's local shards, shape `[len(leaves)]`."""
     flags = np.zeros(len(leaves), np.int32)
-    indices_by_mesh: dict[Mesh, list[int]] = {}
+    indices_by_mesh: dict[Mesh | AbstractMesh, list[int]] = {}
+    is_large = sum(map(np.size, leaves)) > MAX_VALUES_ON_HOST
     for i, leaf in enumerate(leaves):
-        array = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
-        if not jnp.issubdtype(array.dtype, jnp.inexact):
+        if not isinstance(leaf, jax.Array):
+            flags[i] = _flag_on_host(leaf)
+        elif not jnp.issubdtype(leaf.dtype, jnp.inexact):
             continue
-        if isinstance(array, jax.Array) and isinstance(array.sharding, NamedSharding):
+        elif is_large and isinstance(leaf.sharding, NamedSharding):
             indices_by_mesh.setdefault(leaf.sharding.mesh, []).append(i)
         else:
-            nan_flag = _HAS_NAN if np.isnan(array).any() else 0
-            inf_flag = _HAS_INF if np.isinf(array).any() else 0
-            flags[i] = nan_flag | inf_flag
+            flags[i] = _flag_on_host([shard.data for shard in leaf.addressable_shards])
     # Run one collective-free program per mesh and combine its shards on the host.
     # Devices may still be running overlapped collectives and must not synchronize here.
     for mesh, indices in indices_by_mesh.items():
@@ -84,7 +86,7 @@ def _build_flags_fn(
     row_shape = (1,) * mesh.devices.ndim
 
     def flags_fn(shards: list[jax.Array]) -> jax.Array:
-        flags = jnp.stack([_flag_non_finite(shard) for shard in shards])
+        flags = jnp.stack([_flag_on_device(shard) for shard in shards])
         return flags.reshape(*row_shape, -1)
 
     mapped = jax.shard_map(
@@ -97,9 +99,19 @@ def _build_flags_fn(
     return jax.jit(mapped)
 
 
-def _flag_non_finite(array: jax.Array) -> jax.Array:
+def _flag_on_device(array: jax.Array) -> jax.Array:
     """Returns the bitwise or of `_HAS_NAN` and `_HAS_INF` over an array's values."""
     # A bitwise-or reduction computes both bits in one pass over the array.
     flags = jnp.where(jnp.isnan(array), _HAS_NAN, 0)
     flags |= jnp.where(jnp.isinf(array), _HAS_INF, 0)
     return jax.lax.reduce_or(flags, range(array.ndim))
+
+
+def _flag_on_host(values: Any) -> np.int32:
+    """Like `_flag_on_device`, in NumPy."""
+    array = np.asarray(values)
+    if not jnp.issubdtype(array.dtype, jnp.inexact):
+        return np.int32(0)
+    nan_flag = _HAS_NAN if np.isnan(array).any() else 0
+    inf_flag = _HAS_INF if np.isinf(array).any() else 0
+    return np.int32(nan_flag | inf_flag)

@@ -7,7 +7,13 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from diamond.compiler.compat import make_mesh
+from diamond.runtime.processes import finite_check
 from diamond.runtime.processes.finite_check import FiniteCheck
+
+
+@pytest.fixture(autouse=True, params=[0, 1000], ids=["on_device", "on_host"])
+def both_paths(request, monkeypatch):
+    monkeypatch.setattr(finite_check, "MAX_VALUES_ON_HOST", request.param)
 
 
 def state_with(name=None, place=0, value=np.nan):
