@@ -84,9 +84,9 @@ def pytest_collection_finish() -> None:
     """Keeps modules and tests out of later searches for garbage."""
     gc.freeze()
     if "jax" in sys.modules:
-        from tests.helpers.compiled import share_mlir_context
+        from tests.helpers.compiled import share_lowering
 
-        share_mlir_context()
+        share_lowering()
 
 
 @pytest.fixture(autouse=True)

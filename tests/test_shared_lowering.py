@@ -1,0 +1,35 @@
+"""Sharing lowered equations between programs changes none of them."""
+
+import jax
+import pytest
+from jax._src.interpreters import mlir
+
+import diamond
+from diamond.compiler.plan.plan import list_step_variants
+from diamond.dsl.load import load_text
+from tests.helpers import compiled
+
+SCHEME = """\
+model transformer { layers = 1; width = 8; heads = 2; context = 4 }
+data text { batch = 4 }
+mesh { site = 2; chip = 2 }
+replicas over site { compression = qsgd(bits = 4) }
+parallelism { tensor over chip }
+"""
+
+
+@pytest.mark.skipif(
+    not compiled.SHARES_EQUATIONS, reason=f"nothing is shared on jax {jax.__version__}"
+)
+def test_a_step_lowers_to_the_same_text_as_without_sharing(monkeypatch):
+    program = diamond.compile(load_text(SCHEME)[0])
+    [due] = list_step_variants(program.plan)
+
+    def lower_step():
+        return program.executables.trace_step(due).lower().as_text()
+
+    lower_step()
+    assert len(compiled.lowered_equations) > 100
+    shared = lower_step()
+    monkeypatch.setattr(mlir, "_cached_lowering_miss", compiled._lower_equation)
+    assert lower_step() == shared
