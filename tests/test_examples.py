@@ -1,5 +1,6 @@
 """Every example does what it says, and what the reference engine does."""
 
+import functools
 import importlib.util
 import json
 import math
@@ -21,6 +22,7 @@ from tests.helpers.conversion import Pair
 
 EXAMPLES = sorted(Path("examples").glob("*.diamond"))
 AT_LENGTH = ("digits", "text", "two_sites")
+# Numbers of steps. The FIRST steps, which are not slow, are taken on smaller batches.
 MANY, FEW, FIRST = 50, 20, 12
 # Those of one choice each, and the accuracy on held-out digits that they pass.
 CHOICES = {
@@ -81,12 +83,21 @@ def each_example(test):
     return pytest.mark.parametrize(("path", "steps"), rows)(test)
 
 
-def _opened(path: Path, precision: str):
-    sooner = SOONER.get(path.stem, [])
-    scheme = diamond.load(path, [f"train.precision={precision}", *sooner])
+def _opened(path: Path, precision: str, *, small: bool = False):
+    overrides = [f"train.precision={precision}", *SOONER.get(path.stem, [])]
+    if small:
+        has_tokens = path.stem in ("text", *OF_TOKENS)
+        overrides.append("model.context=8" if has_tokens else "data.batch=32")
+    scheme = diamond.load(path, overrides)
     data = diamond.open_data(scheme, path.parent)
     program = diamond.compile(scheme, root=path.parent)
     return Pair(program, ReferenceEngine(scheme, make_task(scheme, data))), data
+
+
+@functools.cache
+def _compile_example(name: str) -> diamond.Program:
+    path = Path(f"examples/{name}.diamond")
+    return diamond.compile(diamond.load(path), root=path.parent)
 
 
 def test_there_is_an_example_of_each_kind() -> None:
@@ -96,13 +107,13 @@ def test_there_is_an_example_of_each_kind() -> None:
 @each_example
 def test_steps_in_fp64(path, steps) -> None:
     with jax.enable_x64(True):
-        pair, data = _opened(path, "fp64")
+        pair, data = _opened(path, "fp64", small=steps == FIRST)
         follow(pair, data.batch_at, steps=steps, tolerance=1e-10)
 
 
 @each_example
 def test_steps_in_fp32(path, steps) -> None:
-    pair, data = _opened(path, "fp32")
+    pair, data = _opened(path, "fp32", small=steps == FIRST)
     pair.program.certify()
     count = shadow(pair, data.batch_at, steps=steps, tolerance=1e-5)
     assert count.beyond <= 1e-5 * count.entries
@@ -112,8 +123,7 @@ def test_steps_in_fp32(path, steps) -> None:
 
 @pytest.mark.parametrize("name", ["mixed", "powersgd", "streaming"])
 def test_examples_of_one_choice_are_certified(name) -> None:
-    path = Path(f"examples/{name}.diamond")
-    diamond.compile(diamond.load(path), root=path.parent).certify()
+    _compile_example(name).certify()
 
 
 @pytest.mark.parametrize(
@@ -132,17 +142,20 @@ def test_head_and_readme_say_what_explain_says_of_the_bytes(name, share) -> None
     head, _ = path.read_text(encoding="utf-8").split("\nscheme ")
     readme = Path("README.md").read_text(encoding="utf-8").splitlines()
     [row] = [line for line in readme if line.startswith(f"| `{name}` |")]
-    program = diamond.compile(diamond.load(path), root=path.parent)
+    program = _compile_example(name)
     for text in (head, row, f"{program.explain()}"):
         assert f" {share} " in f"{text} ".replace("\n", " ")
 
 
 @pytest.mark.parametrize(
-    "name",
-    [n if n in QUICK else pytest.param(n, marks=pytest.mark.slow) for n in CUT],
+    ("name", "small"),
+    [
+        *((name, True) for name in QUICK),
+        *(pytest.param(name, False, marks=pytest.mark.slow) for name in CUT),
+    ],
 )
-def test_a_copy_that_is_cut_up_is_certified_and_stays_with_the_whole_one(name) -> None:
-    hold(name)
+def test_a_sharded_replica_is_certified_and_follows_the_reference(name, small) -> None:
+    hold(name, small=small)
 
 
 @pytest.mark.slow
@@ -158,10 +171,10 @@ def _devices_for(name: str) -> dict[str, str]:
     return {**os.environ, "XLA_FLAGS": flag}
 
 
-def hold(name: str) -> None:
+def hold(name: str, *, small: bool = False) -> None:
     """Holds an example against its plan, and against the reference engine."""
     with jax.enable_x64(True):
-        pair, data = _opened(Path(f"examples/{name}.diamond"), "fp64")
+        pair, data = _opened(Path(f"examples/{name}.diamond"), "fp64", small=small)
         pair.program.certify()
         follow_copies(pair, data.batch_at, steps=3, tolerance=1e-10)
 

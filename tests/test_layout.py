@@ -1,6 +1,7 @@
 """The layout: links in the import package, and arrows that never point back."""
 
 import ast
+import functools
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -68,9 +69,15 @@ MOST_LINES = 400
 HEAVY = {"jax", "jaxlib", "numpy", "flax", "optax", "orbax", "rich", "sklearn"}
 
 
+@functools.cache
+def parse_imports(path):
+    nodes = ast.walk(ast.parse(path.read_text()))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
 def imports_of(path):
     """Yields every module that a file imports, wherever the statement stands."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in parse_imports(path):
         if isinstance(node, ast.Import):
             yield from (name.name for name in node.names)
         if isinstance(node, ast.ImportFrom):
@@ -81,7 +88,7 @@ def imports_of(path):
 def modules_of(path):
     """Returns the modules of ours that a file imports, by name or out of a folder."""
     found = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in parse_imports(path):
         if isinstance(node, ast.ImportFrom) and node.module.startswith("diamond."):
             for name in node.names:
                 parts = (*node.module.split(".")[1:], name.name)

@@ -120,38 +120,40 @@ def _differ(one, other):
     return [name for name in one if one[name].tobytes() != other[name].tobytes()]
 
 
-def _without(one, saved, program):
-    """Returns a saved state on the mesh, but for one array, as it was at the start."""
-    start = name_leaves(program.init(jax.random.key(0)))
+def _place(saved, like):
+    """Returns the state on the mesh that has the saved arrays."""
     arrays = {
-        name: jax.device_put(start[name] if name == one else saved[name], leaf.sharding)
-        for name, leaf in name_leaves(program.abstract_state._replace(step=())).items()
+        name: jax.device_put(saved[name].copy(), leaf.sharding)  # steps donate it
+        for name, leaf in name_leaves(like._replace(step=())).items()
         if np.prod(leaf.shape)
     }
-    like = program.abstract_state
     return from_arrays(like, arrays | {"step": saved["step"]})
 
 
-def _ends(state, session):
+def _ends(state, program, batches):
     """Returns the arrays of a state after the steps that are left."""
-    for step in range(STOP, STEPS):
-        state, _ = session.program.step(state, session.data.batch_at(step))
+    for batch in batches:
+        state, _ = program.step(state, batch)
     named = name_leaves(state._replace(step=()))
     return {name: np.asarray(leaf) for name, leaf in named.items() if leaf.size}
 
 
 def _unmissed(saved, end, session):
     """Returns the arrays that have changed by the stop, and that no step needs."""
-    start = name_leaves(session.program.init(jax.random.key(0)))
-    changed = _differ({n: np.asarray(start[n]) for n in saved}, saved)
+    program = session.program
+    initial = name_leaves(program.init(jax.random.key(0)))
+    start = {name: np.asarray(initial[name]) for name in saved}
+    changed = [name for name in _differ(start, saved) if name != "step"]
     assert any(name.startswith(("rules", "mixers")) for name in changed)
     ends = {n: a for n, a in end.items() if n != "step"}
-    return [
-        name
-        for name in changed
-        if name != "step"
-        and not _differ(_ends(_without(name, saved, session.program), session), ends)
-    ]
+    batches = [session.data.batch_at(step) for step in range(STOP, STEPS)]
+
+    def ends_the_same(arrays):
+        state = _place(arrays, program.abstract_state)
+        return not _differ(_ends(state, program, batches), ends)
+
+    assert ends_the_same(saved)
+    return [name for name in changed if ends_the_same(saved | {name: start[name]})]
 
 
 @pytest.mark.parametrize(

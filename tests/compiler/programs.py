@@ -1,5 +1,6 @@
 """Small programs to test with."""
 
+import functools
 from typing import Any
 
 import jax
@@ -40,12 +41,23 @@ def scheme_over(
 def program_of(
     scheme: Scheme, task: Task | None = None, *, overlap: bool = False
 ) -> Program:
-    """Compiles a scheme for a task, the tiny one where not given."""
+    """Compiles a scheme for a task. Tests share the programs of the default task."""
+    if task is None and not overlap:
+        return _build_shared(scheme, jax.config.jax_enable_x64)
+    return _build(scheme, task or task_of(scheme), overlap)
+
+
+@functools.lru_cache(maxsize=16)
+def _build_shared(scheme: Scheme, has_x64: bool) -> Program:
+    return _build(scheme, task_of(scheme), overlap=False)
+
+
+def _build(scheme: Scheme, task: Task, overlap: bool) -> Program:
     shapes = {
         name: jax.ShapeDtypeStruct(array.shape, array.dtype)
         for name, array in tiny_batch(0, examples_of(scheme)).items()
     }
-    return build_program(scheme, task or task_of(scheme), shapes, overlap=overlap)
+    return build_program(scheme, task, shapes, overlap=overlap)
 
 
 def checked(scheme: Scheme) -> Scheme:

@@ -1,6 +1,7 @@
 """Strategies that draw terms and schemes from the vocabulary's own declarations."""
 
 import dataclasses
+import functools
 from typing import Any
 
 from hypothesis import strategies as st
@@ -78,12 +79,15 @@ def values(field: Field) -> st.SearchStrategy[Any]:
     return st.integers(int(low or 0), 2**40 if high is None else int(high))
 
 
+# Hypothesis validates each new strategy, which takes longer than drawing from it.
+@functools.cache
 def members(family: str) -> st.SearchStrategy[Any]:
     """Draws a member of a family that is built."""
     rows = [row for row in FAMILIES[family] if row.is_implemented]
     return st.sampled_from(rows).flatmap(terms)
 
 
+@functools.cache
 def terms(row: TermEntry) -> st.SearchStrategy[Any]:
     """Draws the term of a row with arguments of its own."""
     return st.builds(row.term, **{f.name: values(f) for f in list_fields(row.term)})
@@ -138,6 +142,7 @@ def is_legal(scheme: Scheme) -> bool:
     return all(found.severity != "error" for found in check_legality(scheme))
 
 
+@functools.cache
 def trains(*, blocks: bool) -> st.SearchStrategy[Train]:
     """Draws a `train` block, for a model with blocks or without."""
     optimizers = st.builds(

@@ -35,19 +35,13 @@ FAMILIES = ("model", "data", "loss", "centralization", "consistency", "compressi
 
 
 @given(schemes())
-def test_emitted_text_loads_equal(scheme: Scheme) -> None:
-    loaded, _ = load_text(emit_scheme(scheme))
-    assert loaded == scheme
-
-
-@given(schemes())
-def test_emitting_is_canonical(scheme: Scheme) -> None:
+def test_emitted_text_is_canonical_and_loads_equal(scheme: Scheme) -> None:
     text = emit_scheme(scheme)
-    assert emit_scheme(load_text(text)[0]) == text
+    loaded, _ = load_text(text)
+    assert loaded == scheme
+    assert emit_scheme(loaded) == text
 
-
-@given(schemes())
-def test_a_scheme_in_full_loads_equal_but_for_its_optimizer(scheme: Scheme) -> None:
+    # With defaults, the optimizer's call gains arguments. All else stays equal.
     text = emit_scheme(scheme, with_defaults=True)
     loaded, _ = load_text(text)
     assert emit_scheme(loaded, with_defaults=True) == text

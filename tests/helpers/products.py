@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from diamond.dsl.legality.rules import check_legality
+from diamond.dsl.legality.rules import check_legality, iter_findings
 from diamond.dsl.vocabulary import (
     FAMILIES,
     AllReduce,
@@ -260,6 +260,7 @@ def has_onebit(scheme: Scheme) -> bool:
     return any(isinstance(phase.value, OneBit) for phase in phases)
 
 
+@functools.cache
 def drawn(num: int, precision: str = "fp32", seed: int = 0) -> tuple[Scheme, ...]:
     """Draws legal schemes: 1 to 3 axes of 1 to 8 members, some of them scheduled."""
     rng = random.Random(seed)
@@ -268,7 +269,7 @@ def drawn(num: int, precision: str = "fp32", seed: int = 0) -> tuple[Scheme, ...
         sizes = rng.choice(GRIDS)
         choices = tuple(_drawn_choice(rng) for _ in sizes)
         scheme = scheme_of(sizes, choices, precision)
-        if not any(f.severity == "error" for f in check_legality(scheme)):
+        if not any(f.severity == "error" for f in iter_findings(scheme)):
             found[scheme] = None
     return tuple(found)
 
@@ -277,10 +278,9 @@ def star(precision: str = "fp32") -> tuple[Scheme, ...]:
     """Returns legal schemes in which one choice at most is not the default."""
     plain = (RULES[0], CENTRALIZATIONS[0], CODECS[0])
     return sort(
-        scheme
-        for scheme in everything(precision=precision)
-        if sum(a != b for a, b in zip(_choice(scheme.replicas[0]), plain, strict=True))
-        <= 1
+        scheme_of((4,), (choice,), precision)
+        for choice in itertools.product(RULES, CENTRALIZATIONS, CODECS)
+        if sum(a != b for a, b in zip(choice, plain, strict=True)) <= 1
     ).accepted
 
 

@@ -1,5 +1,7 @@
 """How sums travel: around a ring, up a tree, in two phases, against NumPy's order."""
 
+import functools
+
 import jax
 import numpy as np
 import pytest
@@ -144,14 +146,19 @@ def test_the_compiled_step_has_the_hops_and_nothing_else(
     assert exchange.route == algorithm
 
 
+@functools.cache
+def _mix_with(centralization, compression):
+    rounds = drawn(4, rounds=3, shapes=SHAPES)
+    return mixed(mixer_for(centralization, compression), rounds)[0]
+
+
 @pytest.mark.parametrize("algorithm", ["ring", "tree", "two_phase"])
 @pytest.mark.parametrize(
     "form", [RandomK(density=0.2), PowerSgd(), Gradiveq(slice=4, keep=2, every=2)]
 )
 def test_whatever_adds_up_travels_so_and_comes_out_the_same(algorithm, form) -> None:
-    rounds = drawn(4, rounds=3, shapes=SHAPES)
-    plain, _ = mixed(mixer_for(AllReduce(), form), rounds)
-    spelt, _ = mixed(mixer_for(AllReduce(algorithm=algorithm), form), rounds)
+    plain = _mix_with(AllReduce(), form)
+    spelt = _mix_with(AllReduce(algorithm=algorithm), form)
     for one, two in zip(jax.tree.leaves(plain), jax.tree.leaves(spelt), strict=True):
         np.testing.assert_allclose(two, one, rtol=1e-4, atol=1e-5)
     axis = (4, Synchronous(), form, AllReduce(algorithm=algorithm))

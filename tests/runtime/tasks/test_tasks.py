@@ -59,7 +59,8 @@ def holds_together(task: Task, batch: dict[str, Any]) -> dict[str, float]:
     loss, gradient = jax.jit(jax.value_and_grad(task.loss))(params, batch)
     assert loss.shape == ()
     np.testing.assert_allclose(loss, measures["loss"].mean(), rtol=1e-5)
-    updates, _ = task.optimizer.update(gradient, task.optimizer.init(params), params)
+    state = jax.jit(task.optimizer.init)(params)
+    updates, _ = jax.jit(task.optimizer.update)(gradient, state, params)
     assert jax.tree.structure(updates) == jax.tree.structure(params)
     return task.report({k: float(v.mean()) for k, v in measures.items()})
 
@@ -141,8 +142,8 @@ def test_fp64_widens_parameters_and_batches() -> None:
     with jax.enable_x64(True):
         task = make_task(scheme)
         params = task.init(KEY)
-        measures = task.measure(params, digits())
-        assert task.loss(params, digits()).dtype == jnp.float64
+        measures = jax.jit(task.measure)(params, digits())
+        assert jax.jit(task.loss)(params, digits()).dtype == jnp.float64
         holds_together(task, digits())
     assert all(leaf.dtype == jnp.float64 for leaf in jax.tree.leaves(params))
     assert all(value.dtype == jnp.float64 for value in measures.values())
