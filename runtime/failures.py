@@ -170,12 +170,13 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
 
 @contextlib.contextmanager
 def as_data_error(
-    message: str, errors: tuple[type[Exception], ...] = (OSError,)
+    message: str, errors: tuple[type[Exception], ...] = (OSError,), hint: str = ""
 ) -> Iterator[None]:
-    """Re-raises any of `errors` as a `DataError` of the form `message: reason`."""
+    """Re-raises any of `errors` as a `DataError`: `message: reason; hint`."""
     try:
         yield
     except DataError:  # already has a complete message
         raise
     except errors as error:
-        raise DataError(f"{message}: {format_reason(error)}") from error
+        suffix = f"; {hint}" if hint else ""
+        raise DataError(f"{message}: {format_reason(error)}{suffix}") from error

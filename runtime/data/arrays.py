@@ -72,7 +72,11 @@ class NamedArray(NamedTuple):
 
 
 def open_arrays(
-    term: Arrays, root: Path, seed: int, loss: Loss = DEFAULT_LOSS, log: LogFn = no_log
+    config: Arrays,
+    root: Path,
+    seed: int,
+    loss: Loss = DEFAULT_LOSS,
+    log: LogFn = no_log,
 ) -> ArrayDataset:
     """Opens two arrays of an `.npz` archive, or a pair of `.npy` files.
 
@@ -80,7 +84,7 @@ def open_arrays(
     classes if they are non-negative and integer-valued, or one-hot.
 
     Args:
-        term: File names, batch size and held-out split.
+        config: File names, batch size and held-out split.
         root: Directory that the file names are relative to.
         seed: Shuffling seed.
         loss: Training loss, which determines whether targets are classes.
@@ -91,45 +95,50 @@ def open_arrays(
             disagree, or a value is NaN or infinite. Lazily read files (above
             `MAX_EAGER_BYTES`) are not scanned for non-finite values.
     """
-    if finding := next(check_data_paths(term), None):
+    if finding := next(check_data_paths(config), None):
         raise DataError(f"{finding.message}: {finding.help}")
-    if Path(term.file).suffix == ".npy":
-        inputs, targets = _read_npy(root, term.file), _read_npy(root, term.targets)
+    if Path(config.file).suffix == ".npy":
+        inputs, targets = _read_npy(root, config.file), _read_npy(root, config.targets)
         array_per_file = [inputs, targets]
     else:
-        inputs, targets = _read_npz(root, term.file, term)
+        inputs, targets = _read_npz(root, config.file, config)
         array_per_file = [inputs]  # both arrays carry the archive's digest
-    _check_arrays(term.file, inputs, targets)
+    _check_arrays(config.file, inputs, targets)
     num_rows = len(inputs.rows)
 
-    if isinstance(term.held_out, str):
+    if isinstance(config.held_out, str):
         # The held-out rows come from a second archive and follow the training rows.
-        held_out_inputs, held_out_targets = _read_npz(root, term.held_out, term)
-        _check_arrays(term.held_out, held_out_inputs, held_out_targets)
+        held_out_inputs, held_out_targets = _read_npz(root, config.held_out, config)
+        _check_arrays(config.held_out, held_out_inputs, held_out_targets)
         array_per_file.append(held_out_inputs)
         inputs = _concat_rows(inputs, held_out_inputs)
         targets = _concat_rows(targets, held_out_targets)
         train_rows, held_out_rows = np.split(np.arange(len(inputs.rows)), [num_rows])
     else:
-        train_rows, held_out_rows = split_held_out(num_rows, term.held_out)
+        train_rows, held_out_rows = split_held_out(num_rows, config.held_out)
     if not len(train_rows):
-        raise DataError(f"`{term.file}` has {num_rows} examples, too few to train on")
-    if term.held_out and not len(held_out_rows):
+        raise DataError(f"`{config.file}` has {num_rows} examples, too few to train on")
+    if config.held_out and not len(held_out_rows):
         raise DataError(
-            f"`{term.file}` has {num_rows} example, leaving none to hold out: add "
+            f"`{config.file}` has {num_rows} example, leaving none to hold out: add "
             "more, or set `held_out = 0`"
         )
 
     _log_if_unnormalized(inputs, targets, log)
     if isinstance(loss, BinaryCrossEntropy):
-        _check_binary_targets(targets)
+        lowest, highest = _find_range(targets.rows)
+        if lowest < 0 or highest > 1:
+            raise DataError(
+                f"{targets.name} has values from {lowest} to {highest}, but "
+                "`binary_cross_entropy` needs targets of 0 and 1"
+            )
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
         held_out_rows,
-        term.batch,
+        config.batch,
         seed,
-        _count_classes(term.file, loss, inputs.rows, targets.rows),
+        _count_classes(config.file, loss, inputs.rows, targets.rows),
         _make_fingerprint(array_per_file, root),
     )
 
@@ -186,7 +195,7 @@ def _concat_rows(train: NamedArray, held_out: NamedArray) -> NamedArray:
     return train._replace(rows=rows)
 
 
-def _read_npz(root: Path, name: str, term: Arrays) -> tuple[NamedArray, NamedArray]:
+def _read_npz(root: Path, name: str, config: Arrays) -> tuple[NamedArray, NamedArray]:
     """Reads inputs and targets from a single archive into memory."""
     path = find_file(root, name)
     with _wrap_read_errors(path), path.open("rb") as file:
@@ -202,7 +211,7 @@ def _read_npz(root: Path, name: str, term: Arrays) -> tuple[NamedArray, NamedArr
                 raise DataError(f"{path} has no array `{key}`; it has {available}")
             return NamedArray(f"`{key}` of {name}", archive[key], path, digest)
 
-        return read(term.inputs), read(term.targets)
+        return read(config.inputs), read(config.targets)
 
 
 def _read_npy(root: Path, name: str) -> NamedArray:
@@ -241,34 +250,20 @@ def _check_numbers(name: str, array: Rows) -> None:
                 f"{name} contains integers from {lowest} to {highest}, which do not "
                 "fit into 32 bits: store them as floats"
             )
-    if array.dtype.kind == "f" and not isinstance(array, BlockRows):
-        _check_finite(name, array)
-
-
-def _check_finite(name: str, array: Array) -> None:
-    """Rejects values that are NaN or infinite, or that overflow float32."""
+    if array.dtype.kind != "f" or isinstance(array, BlockRows):
+        return
+    # Reject values that are NaN or infinite, or that overflow float32.
     for start in range(0, len(array), SCAN_ROWS):
+        rows = array[start : start + SCAN_ROWS]
         with np.errstate(over="ignore"):
-            rows = np.asarray(array[start : start + SCAN_ROWS], np.float32)
-        is_finite = np.isfinite(rows).reshape(len(rows), -1).all(axis=1)
+            is_finite = np.isfinite(np.asarray(rows, np.float32))
         if not is_finite.all():
-            index = int(np.argmin(is_finite))
+            index = np.unravel_index(np.argmin(is_finite), rows.shape)
             # Report the stored value, which may be finite in float64.
-            row = array[start + index].ravel()
-            number = row[~np.isfinite(rows[index].ravel())][0]
             raise DataError(
-                f"{name} contains {number} in row {start + index}, which is not finite "
-                "in fp32"
+                f"{name} contains {rows[index]} in row {start + index[0]}, which is "
+                "not finite in fp32"
             )
-
-
-def _check_binary_targets(targets: NamedArray) -> None:
-    lowest, highest = _find_range(targets.rows)
-    if lowest < 0 or highest > 1:
-        raise DataError(
-            f"{targets.name} has values from {lowest} to {highest}, but "
-            "`binary_cross_entropy` needs targets of 0 and 1"
-        )
 
 
 def _read_blocks(array: Rows) -> Iterable[Array]:
@@ -277,16 +272,12 @@ def _read_blocks(array: Rows) -> Iterable[Array]:
 
 def _find_range(array: Rows, ignore: int | None = None) -> tuple[float, float]:
     """Returns the min and max of all values but `ignore`, or (0, 0) if none remain."""
-    blocks = _read_blocks(array)
-    if ignore is not None:
-        blocks = (block[block != ignore] for block in blocks)
-    ranges = [
-        (block.min().item(), block.max().item()) for block in blocks if block.size
-    ]
-    if not ranges:
-        return 0, 0
-    lows, highs = zip(*ranges, strict=True)
-    return min(lows), max(highs)
+    extremes = []
+    for block in _read_blocks(array):
+        values = block if ignore is None else block[block != ignore]
+        if values.size:
+            extremes += [values.min().item(), values.max().item()]
+    return min(extremes, default=0), max(extremes, default=0)
 
 
 def _count_classes(file: str, loss: Loss, inputs: Rows, targets: Rows) -> int | None:

@@ -19,11 +19,11 @@ NUM_CLASSES = 10
 CSV_PATH = "sklearn/datasets/data/digits.csv.gz"
 
 
-def open_digits(term: Digits, seed: int) -> ArrayDataset:
+def open_digits(config: Digits, seed: int) -> ArrayDataset:
     """Loads the digits into memory.
 
     Args:
-        term: Batch size and held-out fraction.
+        config: Batch size and held-out fraction.
         seed: Shuffling seed. It does not affect which images are held out.
 
     Returns:
@@ -43,14 +43,14 @@ def open_digits(term: Digits, seed: int) -> ArrayDataset:
     is_held_out = np.zeros(len(labels), bool)
     for label in range(NUM_CLASSES):
         rows = np.flatnonzero(labels == label)
-        _, held_out = split_held_out(len(rows), term.held_out)
+        _, held_out = split_held_out(len(rows), config.held_out)
         is_held_out[rows[held_out]] = True
     digest = hashlib.sha256(images.tobytes() + labels.tobytes()).hexdigest()
     return ArrayDataset(
         {"x": images, "y": labels},
         np.flatnonzero(~is_held_out),
         np.flatnonzero(is_held_out),
-        term.batch,
+        config.batch,
         seed,
         NUM_CLASSES,
         Fingerprint({CONTENTS: digest}),

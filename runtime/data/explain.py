@@ -5,6 +5,7 @@ example counts. *Parties* hold different columns of the same examples, and are
 summarized by what they disclose to each other.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 
 from diamond.dsl.diagnostics.wording import format_table, join_words
@@ -42,7 +43,7 @@ def describe_sites(
             continue
         most_common = [
             f"{label}: {count / site.num_train * 100:.0f} %"
-            for label, count in list(site.by_class.items())[:MAX_LISTED_CLASSES]
+            for label, count in Counter(site.by_class).most_common(MAX_LISTED_CLASSES)
         ]
         sizes = f"{site.num_train:,}", f"{site.num_held_out:,}"
         num_classes = str(len(site.by_class)) if site.by_class else ""
@@ -53,7 +54,7 @@ def describe_sites(
     )
 
 
-def describe_parties(term: Table) -> str:
+def describe_parties(table: Table) -> str:
     """Lists the information that parties disclose when their tables are joined.
 
     Example:
@@ -63,11 +64,11 @@ def describe_parties(term: Table) -> str:
           a digest of each `patient`: anyone who guesses a key can confirm it
           all of `sick`, if it has this column
     """
-    shared = join_words(dict.fromkeys(list_shared_columns(term).values()), "and")
+    shared = join_words(dict.fromkeys(list_shared_columns(table).values()), "and")
     lines = [
         "data that each party discloses to the others before the first step",
         "its column names and a digest of each file",
-        f"a digest of each `{term.key}`: anyone who guesses a key can confirm it",
+        f"a digest of each `{table.key}`: anyone who guesses a key can confirm it",
         f"all of {shared}, if it has this column",
     ]
     return "\n  ".join(lines)

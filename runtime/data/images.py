@@ -90,13 +90,13 @@ class ImageDataset(ArrayDataset):
 
 
 def open_images(
-    term: Images, root: Path, seed: int, log: LogFn = no_log
+    config: Images, root: Path, seed: int, log: LogFn = no_log
 ) -> ImageDataset:
     """Opens a directory of images, decoding them if they are not cached yet.
 
     Args:
-        term: Directory, image size, augmentations, batch size and held-out fraction.
-        root: Base directory for `term.files` and for the cache.
+        config: Directory, image size, augmentations, batch size and held-out fraction.
+        root: Base directory for `config.files` and for the cache.
         seed: Seed for shuffling and augmentation.
         log: Receives the class names and notices about decoding and upscaling.
 
@@ -107,8 +107,8 @@ def open_images(
     Raises:
         DataError: If there are no images or one is unreadable.
     """
-    directory = root / term.files
-    paths = select_images(find_files(root, f"{term.files}/*/**/*"), directory, log)
+    directory = root / config.files
+    paths = select_images(find_files(root, f"{config.files}/*/**/*"), directory, log)
     if not paths:
         raise DataError(
             f"{directory} has no images: expected one subdirectory per class"
@@ -116,10 +116,10 @@ def open_images(
     class_of_image = [path.relative_to(directory).parts[0] for path in paths]
     class_names, labels = np.unique(class_of_image, return_inverse=True)
     log(format_classes(class_names.tolist()))
-    height, width = term.size
+    height, width = config.size
     _log_if_upscaled(paths, (height, width), log)
     pixels = _decode_cached(paths, (height, width), root, log)
-    train_rows, held_out_rows = split_held_out(len(paths), term.held_out)
+    train_rows, held_out_rows = split_held_out(len(paths), config.held_out)
     file_names = [path.name for path in paths]
     digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
     lazy_files = {}
@@ -132,7 +132,7 @@ def open_images(
         {"x": pixels, "y": labels.astype(np.int32)},
         train_rows,
         held_out_rows,
-        term.batch,
+        config.batch,
         seed,
         len(class_names),
         Fingerprint(
@@ -140,7 +140,7 @@ def open_images(
             files=lazy_files,
             preprocessing={"classes": class_names.tolist()},
         ),
-        augment=term.augment,
+        augment=config.augment,
     )
 
 
@@ -193,8 +193,8 @@ def _decode_cached(
 ) -> Pixels | BlockRows:
     """Decodes uncached images and returns all as `[images, height, width, 3]`."""
     # Touching any image changes the key, so a stale cache file is never reused.
-    file_stats = [(str(path), *stat_file(path)) for path in paths]
-    key = make_cache_key(repr((size, file_stats)).encode())
+    file_versions = [(str(path), *stat_file(path)) for path in paths]
+    key = make_cache_key(repr((size, file_versions)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
     with as_data_error(f"{path} cannot be written"):
         make_cache_dir(root)

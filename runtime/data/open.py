@@ -1,7 +1,7 @@
 """Opens the dataset that a scheme declares, and converts epochs to steps.
 
-A scheme (the user's training configuration) describes its data with a term, a frozen
-dataclass such as `Digits(batch=32)`. `open_data` dispatches on the type of that term.
+A scheme (the user's training configuration) describes its data with a frozen
+dataclass such as `Digits(batch=32)`. `open_data` dispatches on its type.
 Readers that need an optional dependency are imported only when they are used. To add a
 data source, write a reader in this package and add a case to `open_data`.
 """
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 DEFAULT_CONTEXT = 128
 
 
-def scan_data(term: Table, root: Path, loss: Loss, log: LogFn) -> "ScannedTable":
+def scan_data(config: Table, root: Path, loss: Loss, log: LogFn) -> "ScannedTable":
     """Imports `scan_table` and calls it to compute a table's column statistics."""
     with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.data.table.open import scan_table
-    return scan_table(term, root, loss, log)
+    return scan_table(config, root, loss, log)
 
 
 @contextlib.contextmanager
@@ -56,17 +56,17 @@ def explain_missing_library(source: str, library: str) -> Iterator[None]:
 
 
 def open_data(
-    term: Data,
+    config: Data,
     root: Path,
     seed: int = 0,
     model: Model | None = None,
     loss: Loss = DEFAULT_LOSS,
     log: LogFn = no_log,
 ) -> Dataset:
-    """Returns the dataset that a term describes.
+    """Returns the dataset that `config` describes.
 
     Args:
-        term: The data source and its settings.
+        config: The data source and its settings.
         root: Directory of the scheme. All data files must be inside it.
         seed: Shuffling seed. It does not affect which examples are held out.
         model: Model settings. A transformer's `context` sets the text sequence length.
@@ -81,25 +81,25 @@ def open_data(
         >>> data.batch_at(7)["x"].shape
         (32, 8, 8, 1)
     """
-    match term:
+    match config:
         case Digits():
-            return open_digits(term, seed)
+            return open_digits(config, seed)
         case Arrays():
-            return open_arrays(term, root, seed, loss, log)
+            return open_arrays(config, root, seed, loss, log)
         case Table():
-            return scan_data(term, root, loss, log).open(seed, log)
+            return scan_data(config, root, loss, log).open(seed, log)
         case Text():
             context = DEFAULT_CONTEXT
             if isinstance(model, Transformer):
                 context = model.context
             with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
-                return open_text(term, root, seed, context, log)
+                return open_text(config, root, seed, context, log)
         case Images():
             with explain_missing_library("images", "Pillow"):
                 from diamond.runtime.data.images import open_images
-            return open_images(term, root, seed, log)
+            return open_images(config, root, seed, log)
         case _:  # a plugin, which opens itself
-            dataset: Dataset = term.open()
+            dataset: Dataset = config.open()
             return dataset
 
 

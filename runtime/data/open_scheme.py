@@ -95,30 +95,30 @@ def open_scheme_data(
         >>> open_scheme_data(scheme, Path(".")).batch_at(0)["x"].shape
         (4, 8, 8, 1)
     """
-    term, seed, loss = scheme.data, scheme.train.seed, scheme.train.loss
-    assert term is not None
+    config, seed, loss = scheme.data, scheme.train.seed, scheme.train.loss
+    assert config is not None
     num_sites = count_sites(scheme)
-    if isinstance(term, Table) and term.key is not None:
+    if isinstance(config, Table) and config.key is not None:
         with explain_missing_library("table", "pyarrow"):
             from diamond.runtime.data.table.join import Parties, join_tables
         local_parties, num_parties = _find_parties(scheme, rank, num_processes)
         parties = Parties(local_parties, num_parties, gather_results)
-        return join_tables(term, root, seed, loss, parties, log)
-    if not isinstance(term, Digits | Arrays | Table) or term.partition is None:
-        return open_data(term, root, seed, scheme.model, loss, log)
-    if isinstance(term.partition, Files):
+        return join_tables(config, root, seed, loss, parties, log)
+    if not isinstance(config, Digits | Arrays | Table) or config.partition is None:
+        return open_data(config, root, seed, scheme.model, loss, log)
+    if isinstance(config.partition, Files):
         # Round outwards, because one site may span several processes.
         stop = math.ceil((rank + 1) * num_sites / num_processes)
         local_sites = range(rank * num_sites // num_processes, stop)
         datasets = _open_sites(scheme, local_sites, root, log, gather_results)
         return _combine_sites(datasets, _summarize_sites(datasets, num_sites))
     # Except with `files`, every process opens the full dataset and splits it.
-    if isinstance(term, Table):
-        table = scan_data(term, root, loss, log)
-        return _partition_table(table, term.partition, num_sites, seed, log)
-    data = open_data(term, root, seed, scheme.model, loss, log)
-    assert isinstance(data, ArrayDataset)
-    return partition_dataset(data, term.partition, num_sites)
+    if not isinstance(config, Table):
+        data = open_data(config, root, seed, scheme.model, loss, log)
+        assert isinstance(data, ArrayDataset)
+        return partition_dataset(data, config.partition, num_sites)
+    table = scan_data(config, root, loss, log)
+    return _partition_table(table, config.partition, num_sites, seed, log)
 
 
 def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
@@ -131,13 +131,24 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     Raises:
         DataError: If the data is invalid or a party's files are absent.
     """
-    term = scheme.data
-    if isinstance(term, Table) and term.key is not None:
-        _require_all_parties(scheme, term, root)
-    if not isinstance(term, Arrays | Table) or not isinstance(term.partition, Files):
+    config = scheme.data
+    if isinstance(config, Table) and config.key is not None:
+        # Parties have different columns, so none can substitute for another.
+        parties, _ = _find_parties(scheme, rank=0, num_processes=1)
+        for party in parties:
+            pattern = config.files.replace(PARTY, str(party))
+            if _is_absent(root, pattern):
+                raise DataError(
+                    f"no file matches `{pattern}` in {root.absolute()}, and the model "
+                    f"depends on the columns of party {party}: add a table with these "
+                    "columns, your keys and dummy values"
+                )
+    if not isinstance(config, Arrays | Table) or not isinstance(
+        config.partition, Files
+    ):
         return None
     sites = range(count_sites(scheme))
-    present = [site for site in sites if _has_files(term, site, root)]
+    present = [site for site in sites if _has_files(config, site, root)]
     absent = tuple(site for site in sites if site not in present)
     if not present or not absent:
         return None
@@ -148,21 +159,8 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     return dataclasses.replace(data, absent_sites=absent)
 
 
-def _require_all_parties(scheme: Scheme, term: Table, root: Path) -> None:
-    # Parties have different columns, so none can substitute for another.
-    parties, _ = _find_parties(scheme, rank=0, num_processes=1)
-    for party in parties:
-        pattern = term.files.replace(PARTY, str(party))
-        if _is_absent(root, pattern):
-            raise DataError(
-                f"no file matches `{pattern}` in {root.absolute()}, and the model "
-                f"depends on the columns of party {party}: add a table with these "
-                "columns, your keys and dummy values"
-            )
-
-
-def _has_files(term: Data, site: int, root: Path) -> bool:
-    patterns = _fill_site_patterns(term, site).values()
+def _has_files(config: Data, site: int, root: Path) -> bool:
+    patterns = _fill_site_patterns(config, site).values()
     return not all(_is_absent(root, pattern) for pattern in patterns)
 
 
@@ -180,50 +178,37 @@ def _open_sites(
     log: LogFn,
     gather_results: GatherResults,
 ) -> dict[int, Dataset]:
-    """Opens the files of the given sites."""
-    if isinstance(scheme.data, Table):
-        return _open_site_tables(scheme, sites, root, log, gather_results)
-    seed, loss = scheme.train.seed, scheme.train.loss
+    """Opens the files of the given sites, each with its slice of the batch."""
+    seed, loss, num_sites = scheme.train.seed, scheme.train.loss, count_sites(scheme)
+    configs = {site: _make_site_config(scheme.data, site, num_sites) for site in sites}
     datasets = {}
-    for site in sites:
-        with _name_site_in_errors(site, count_sites(scheme)):
-            term = _make_site_term(scheme, site)
-            datasets[site] = open_data(term, root, seed, scheme.model, loss, log)
-    return datasets
+    if not isinstance(scheme.data, Table):
+        for site, config in configs.items():
+            with _name_site_in_errors(site, num_sites):
+                datasets[site] = open_data(config, root, seed, scheme.model, loss, log)
+        return datasets
 
-
-def _open_site_tables(
-    scheme: Scheme,
-    sites: Sequence[int],
-    root: Path,
-    log: LogFn,
-    gather_results: GatherResults,
-) -> dict[int, Dataset]:
-    """Opens tables with merged statistics, so that all sites encode rows alike."""
-    num_sites = count_sites(scheme)
+    # Tables merge their statistics, so that all sites encode rows alike.
     tables: dict[int, ScannedTable] = {}
 
     def scan_sites() -> list[Any]:
         # Files are read inside the gather, so that a failure reaches every process.
         for site in sites:
             with _name_site_in_errors(site, num_sites):
-                term = _make_site_term(scheme, site)
-                tables[site] = scan_data(term, root, scheme.train.loss, log)
+                tables[site] = scan_data(configs[site], root, loss, log)
         return [
-            tables[site].to_json() if site in tables else None
+            (tables[site].layout, tables[site].stats) if site in tables else None
             for site in range(num_sites)
         ]
 
     scans = _coalesce(gather_results(scan_sites))
     first_table = tables[sites[0]]
-    # Statistics are missing only for the absent sites of `open_present_sites`.
-    stats = first_table.merge_sites([scan or first_table.to_json() for scan in scans])
-    datasets = {}
+    stats = first_table.merge_sites(scans)
     for site, table in tables.items():
         # All sites would log the same class names.
         site_log = log if table is first_table else no_log
         with _name_site_in_errors(site, num_sites):
-            datasets[site] = table.open(scheme.train.seed, site_log, stats)
+            datasets[site] = table.open(seed, site_log, stats)
     return datasets
 
 
@@ -288,24 +273,25 @@ def _partition_table(
                 f"mesh axis to {len(values)}, or use `partition = even`"
             )
         log("site " + format_numbering(values, "has", MAX_LISTED_SITES))
-    return partition_dataset(table.load(seed, log), partition, num_sites, site_of_row)
+    return partition_dataset(
+        table.open_in_memory(seed, log), partition, num_sites, site_of_row
+    )
 
 
-def _fill_site_patterns(term: Data, site: int) -> dict[str, str]:
-    """Returns the fields of a data term that contain `{site}`, with it replaced."""
+def _fill_site_patterns(config: Data, site: int) -> dict[str, str]:
+    """Returns the data settings that contain `{site}`, with it replaced."""
     return {
         name: value.replace(SITE, str(site))
-        for name, value in dataclasses.asdict(term).items()
+        for name, value in dataclasses.asdict(config).items()
         if isinstance(value, str) and SITE in value
     }
 
 
-def _make_site_term(scheme: Scheme, site: int) -> Any:
-    """Specializes the data term to one site's files and slice of the batch."""
-    term: Any = scheme.data
-    patterns = _fill_site_patterns(term, site)
-    batch_size = term.batch // count_sites(scheme)
-    return dataclasses.replace(term, **patterns, partition=None, batch=batch_size)
+def _make_site_config(config: Any, site: int, num_sites: int) -> Any:
+    """Specializes the data settings to one site's files and slice of the batch."""
+    patterns = _fill_site_patterns(config, site)
+    batch_size = config.batch // num_sites
+    return dataclasses.replace(config, **patterns, partition=None, batch=batch_size)
 
 
 @contextlib.contextmanager
@@ -348,8 +334,6 @@ def _combine_sites(
     available = [(site, summary) for site, summary in enumerate(summaries) if summary]
     first_site, expected = available[0]
     counts = [SiteCounts(0, 0, {})] * len(summaries)
-    digests: dict[str, str] = {}
-    checksums: dict[str, str] = {}
     for site, summary in available:
         if summary["shapes"] != expected["shapes"]:
             raise DataError(
@@ -359,8 +343,8 @@ def _combine_sites(
         counts[site] = SiteCounts(
             summary["num_train"], summary["num_held_out"], dict(summary["class_counts"])
         )
-        digests |= summary["digests"]
-        checksums |= summary["checksums"]
+    digests = merge_dicts(summary["digests"] for _, summary in available)
+    checksums = merge_dicts(summary["checksums"] for _, summary in available)
     # A site may lack the highest classes, so take the maximum over sites.
     classes_per_site: list[Any] = [summary["classes"] for _, summary in available]
     num_classes = None if None in classes_per_site else max(classes_per_site)

@@ -50,7 +50,7 @@ MAX_ATTEMPTS = 1000
 
 def partition_dataset(
     data: ArrayDataset,
-    term: Partition,
+    rule: Partition,
     num_sites: int,
     site_of_row: Integers | None = None,
 ) -> SiteDataset:
@@ -58,7 +58,7 @@ def partition_dataset(
 
     Args:
         data: Dataset to split. Its arrays are shared with the result, not copied.
-        term: The partitioning rule and its parameters.
+        rule: The partitioning rule and its parameters.
         num_sites: Number of sites.
         site_of_row: Site index of each row. Required for `column` only.
 
@@ -84,7 +84,7 @@ def partition_dataset(
     class_of_row = read_classes(data)
     # Each group of rows is split separately, by the first candidate that works.
     candidates: Iterable[Fractions]
-    match term:
+    match rule:
         case Even():
             group_of_row = np.zeros(len(data.arrays["y"]), np.int64)
             candidates = [np.full((1, num_sites), 1 / num_sites)]
@@ -94,10 +94,10 @@ def partition_dataset(
         case Labels() | Dirichlet() if class_of_row is not None:
             group_of_row = class_of_row
             num_classes = data.num_classes or int(np.max(class_of_row)) + 1
-            candidates = propose_fractions(term, num_classes, num_sites)
+            candidates = propose_fractions(rule, num_classes, num_sites)
         case _:
             raise DataError(
-                f"`partition = {term_name(term)}` requires targets with one class per "
+                f"`partition = {term_name(rule)}` requires targets with one class per "
                 "example: use `partition = even`"
             )
 
@@ -107,9 +107,9 @@ def partition_dataset(
             break
     else:
         raise DataError(
-            f"`partition = {term_name(term)}` leaves a site with fewer examples than "
+            f"`partition = {term_name(rule)}` leaves a site with fewer examples than "
             f"its {site_batch_size} per batch: use a smaller batch or fewer sites"
-            + (", or a larger `alpha`" if isinstance(term, Dirichlet) else "")
+            + (", or a larger `alpha`" if isinstance(rule, Dirichlet) else "")
         )
 
     held_out_rows = _assign_rows(data.held_out_rows, group_of_row, fractions)
@@ -143,32 +143,32 @@ def _assign_rows(
 
 
 def propose_fractions(
-    term: Labels | Dirichlet, num_classes: int, num_sites: int
+    rule: Labels | Dirichlet, num_classes: int, num_sites: int
 ) -> Iterator[Fractions]:
     """Yields `[classes, sites]` matrices to try. Only `dirichlet` has more than one."""
-    if isinstance(term, Labels):
-        yield _cycle_classes(term, num_classes, num_sites)
+    if isinstance(rule, Labels):
+        yield _cycle_classes(rule, num_classes, num_sites)
         return
     for attempt in range(MAX_ATTEMPTS):
-        [seed] = draw_bits(term.seed, attempt, 1) % 2**32
+        [seed] = draw_bits(rule.seed, attempt, 1) % 2**32
         # `RandomState`, unlike `Generator`, is guaranteed stable across NumPy releases.
         rng = np.random.RandomState(int(seed))
-        yield rng.dirichlet([term.alpha] * num_sites, num_classes)
+        yield rng.dirichlet([rule.alpha] * num_sites, num_classes)
 
 
-def _cycle_classes(term: Labels, num_classes: int, num_sites: int) -> Fractions:
-    """Returns fractions that give each site exactly `term.classes` classes."""
-    if not term.classes <= num_classes <= term.classes * num_sites:
+def _cycle_classes(rule: Labels, num_classes: int, num_sites: int) -> Fractions:
+    """Returns fractions that give each site exactly `rule.classes` classes."""
+    if not rule.classes <= num_classes <= rule.classes * num_sites:
         min_classes = math.ceil(num_classes / num_sites)
         raise DataError(
-            f"`labels(classes = {term.classes})` over {num_sites} sites cannot "
+            f"`labels(classes = {rule.classes})` over {num_sites} sites cannot "
             f"distribute {num_classes} classes: use {min_classes} to {num_classes} "
             "classes per site"
         )
-    order = make_permutation(term.seed, 0, num_classes)
+    order = make_permutation(rule.seed, 0, num_classes)
     fractions = np.zeros((num_classes, num_sites))
     for site in range(num_sites):
-        next_classes = np.arange(site * term.classes, (site + 1) * term.classes)
+        next_classes = np.arange(site * rule.classes, (site + 1) * rule.classes)
         fractions[order[next_classes % num_classes], site] = 1
     return np.asarray(fractions / fractions.sum(axis=1, keepdims=True))
 

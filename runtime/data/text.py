@@ -102,12 +102,12 @@ class TextDataset:
 
 
 def open_text(
-    term: Text, root: Path, seed: int, context: int, log: LogFn = no_log
+    config: Text, root: Path, seed: int, context: int, log: LogFn = no_log
 ) -> TextDataset:
     """Loads and tokenizes a corpus and splits off the held-out text.
 
     Args:
-        term: File pattern, tokenizer, batch size and held-out fraction.
+        config: File pattern, tokenizer, batch size and held-out fraction.
         root: Directory that file names are relative to.
         seed: Seed for the window offsets.
         context: Tokens per window.
@@ -123,10 +123,10 @@ def open_text(
         ((2, 16), True)
     """
     checksums = {}
-    if term.files is None:
+    if config.files is None:
         documents = [read_standard_library()]
     else:
-        paths = find_files(root, term.files)
+        paths = find_files(root, config.files)
         documents = [_read_file(path) for path in paths]
         checksums = {
             make_digest_key(path, root): f"{zlib.crc32(document.data):08x}"
@@ -140,26 +140,26 @@ def open_text(
         digest.update(document.data)
     text: Tokens
     preprocessing: dict[str, str | int | None] = {}
-    if term.tokenizer is None:
+    if config.tokenizer is None:
         text, vocab_size, separator = np.concatenate(documents), BYTE_VOCAB_SIZE, None
     else:
         # Imported lazily, because `tokenizers` is an optional dependency.
         from diamond.runtime.data.tokens import encode_documents
 
-        corpus = encode_documents(documents, term.tokenizer, term.separator, root, log)
+        corpus = encode_documents(
+            documents, config.tokenizer, config.separator, root, log
+        )
         text, vocab_size, separator = corpus.tokens, corpus.vocab_size, corpus.separator
         digest.update(text.data)
         preprocessing = {"tokenizer": corpus.tokenizer_json, "separator": separator}
-    unit = "bytes" if term.tokenizer is None else "tokens"
-    _check_length(len(text), context, term.held_out, unit)
-
-    train_text, held_out_text = _split_text(text, context, term.held_out)
+    unit = "bytes" if config.tokenizer is None else "tokens"
+    train_text, held_out_text = _split_text(text, context, config.held_out, unit)
     digests = {CONTENTS: digest.hexdigest()}
     return TextDataset(
         train_text,
         held_out_text,
         context,
-        batch_size=term.batch,
+        batch_size=config.batch,
         seed=seed,
         fingerprint=Fingerprint(digests, checksums, preprocessing=preprocessing),
         num_classes=vocab_size,
@@ -167,9 +167,23 @@ def open_text(
     )
 
 
-def _split_text(text: Tokens, context: int, fraction: float) -> tuple[Tokens, Tokens]:
+def _split_text(
+    text: Tokens, context: int, fraction: float, unit: str
+) -> tuple[Tokens, Tokens]:
     """Returns the training text and a held-out `fraction` of randomly chosen chunks."""
-    chunk_length = max(context + 1, min(CHUNK_TOKENS, len(text) // MIN_CHUNKS))
+    window_length = context + 1
+    if len(text) < window_length:
+        raise DataError(
+            f"the text has {len(text):,} {unit}, but a window needs {window_length:,}: "
+            "add more text, or reduce `context`"
+        )
+    if fraction and len(text) < 2 * window_length:
+        raise DataError(
+            f"the text has {len(text):,} {unit}, but one training window and one "
+            f"held-out window need {2 * window_length:,}: add more text, reduce "
+            "`context`, or set `held_out = 0`"
+        )
+    chunk_length = max(window_length, min(CHUNK_TOKENS, len(text) // MIN_CHUNKS))
     # The last chunk absorbs the remainder.
     chunks = np.split(text, np.arange(1, len(text) // chunk_length) * chunk_length)
 
@@ -181,13 +195,10 @@ def _split_text(text: Tokens, context: int, fraction: float) -> tuple[Tokens, To
     return concat_chunks(train), concat_chunks(held_out)
 
 
+@functools.cache
 def read_standard_library() -> Bytes:
     """Returns the first 8 MiB of Python's standard library source, in path order."""
-    return _read_sources(Path(sysconfig.get_path("stdlib")))
-
-
-@functools.lru_cache(maxsize=1)
-def _read_sources(root: Path) -> Bytes:
+    root = Path(sysconfig.get_path("stdlib"))
     paths: list[Path] = []
     for directory, subdirs, names in os.walk(root):
         # Assigning in place stops `os.walk` from entering the skipped directories.
@@ -207,18 +218,3 @@ def _read_sources(root: Path) -> Bytes:
 def _read_file(path: Path) -> Bytes:
     with as_data_error(f"{path} cannot be read"):
         return np.fromfile(path, np.uint8)
-
-
-def _check_length(length: int, context: int, held_out: float, unit: str) -> None:
-    window_length = context + 1
-    if length < window_length:
-        raise DataError(
-            f"the text has {length:,} {unit}, but a window needs {window_length:,}: "
-            "add more text, or reduce `context`"
-        )
-    if held_out and length < 2 * window_length:
-        raise DataError(
-            f"the text has {length:,} {unit}, but one training window and one held-out "
-            f"window need {2 * window_length:,}: add more text, reduce `context`, or "
-            "set `held_out = 0`"
-        )

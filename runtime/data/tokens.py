@@ -25,7 +25,7 @@ from diamond.runtime.data.paths import (
     make_cache_dir,
     make_cache_key,
 )
-from diamond.runtime.failures import DataError, as_data_error, format_reason
+from diamond.runtime.failures import DataError, as_data_error
 
 PART_BYTES = 32 * 2**20  # bytes of text per cache file
 PIECE_BYTES = 2**16  # bytes per string that the tokenizer is given
@@ -88,42 +88,26 @@ def encode_documents(
                 f"{path} has no token `{separator}` for `separator`"
                 + (f": {suggestion}" if suggestion else "")
             )
-    try:
-        cache_dir = make_cache_dir(root)
-        # Other processes wait, and then read what this one has encoded.
-        with files.lock_directory(cache_dir):
-            tokens = _encode_in_parts(
-                tokenizer, documents, separator_id, cache_dir, log
-            )
-    except OSError as error:
-        raise DataError(
-            f"{root / CACHE_DIR} cannot be written: {format_reason(error)}; it is "
-            "needed to cache tokenized text"
-        ) from error
-    vocab_size = tokenizer.get_vocab_size(with_added_tokens=True)
-    return EncodedCorpus(tokens, vocab_size, separator_id, tokenizer_json.decode())
 
-
-def _encode_in_parts(
-    tokenizer: Tokenizer,
-    documents: Sequence[Bytes],
-    separator_id: int | None,
-    cache_dir: Path,
-    log: LogFn,
-) -> TokenIds:
-    """Returns the tokens of all documents, each followed by the separator if any."""
     settings = tokenizer.to_str().encode()
     vocab_size = tokenizer.get_vocab_size(with_added_tokens=True)
     dtype = np.uint16 if vocab_size <= 2**16 else np.uint32
-    suffix: TokenIds = np.array([] if separator_id is None else [separator_id], dtype)
+    cache_dir = root / CACHE_DIR
     parts = []
-    for document in documents:
-        for text in _split_into_parts(document):
-            key = make_cache_key(settings + b"\0" + text)
-            path = cache_dir / f"{key}.npy"
-            parts.append(_encode_cached(tokenizer, text, dtype, path, log))
-        parts.append(suffix)
-    return np.concatenate(parts)
+    hint = "it is needed to cache tokenized text"
+    with (
+        as_data_error(f"{cache_dir} cannot be written", hint=hint),
+        # Other processes wait, and then read what this one has encoded.
+        files.lock_directory(make_cache_dir(root)),
+    ):
+        for document in documents:
+            for text in _split_into_parts(document):
+                key = make_cache_key(settings + b"\0" + text)
+                cache_file = cache_dir / f"{key}.npy"
+                parts.append(_encode_cached(tokenizer, text, dtype, cache_file, log))
+            parts.append(np.array([] if separator is None else [separator_id], dtype))
+    tokens = np.concatenate(parts)
+    return EncodedCorpus(tokens, vocab_size, separator_id, tokenizer_json.decode())
 
 
 def _encode_cached(

@@ -85,7 +85,7 @@ def match_columns(
 
     Args:
         patterns: Column names, in which `*` is a wildcard.
-        names: All column names of the table.
+        names: All column names of the table. Repeated names count once.
         setting: Name of the setting that holds the patterns, for error messages.
 
     Raises:
@@ -95,7 +95,7 @@ def match_columns(
         >>> match_columns(["x*"], ["x1", "y", "x2"], "inputs")
         ['x1', 'x2']
     """
-    names = list(names)
+    names = list(dict.fromkeys(names))
     matches = []
     for pattern in patterns:
         # Unlike `fnmatch`, this treats `?` and `[` in column names literally.
@@ -141,11 +141,9 @@ def read_numbers(column: pa.ChunkedArray) -> Floats:
     """
     if classify_type(column.type) != "numbers":
         raise ValueError(f"has type {column.type}, expected numbers")
-    if pa.types.is_null(column.type):
-        return np.full(len(column), np.nan, np.float32)
     if pa.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
-    if pa.types.is_boolean(column.type) or pa.types.is_decimal(column.type):
+    if not (pa.types.is_integer(column.type) or pa.types.is_floating(column.type)):
         column = column.cast(pa.float64())
     with np.errstate(over="ignore"):  # callers reject the resulting infinities
         return np.asarray(column.to_numpy(zero_copy_only=False), np.float32)
@@ -163,18 +161,12 @@ def read_vectors(column: pa.ChunkedArray, width: int) -> Floats:
     """
     if column.null_count:
         raise ValueError("has a row without a vector")
-    densify = (
-        _densify_spark_vectors if pa.types.is_struct(column.type) else _stack_lists
-    )
-    matrices = [densify(chunk, width) for chunk in column.chunks]
-    return np.concatenate([np.empty((0, width), np.float32), *matrices])
-
-
-def _stack_lists(column: pa.Array, width: int) -> Floats:
-    lengths = pc.list_value_length(column).to_numpy(zero_copy_only=False)
-    if (lengths != width).any():
+    if pa.types.is_struct(column.type):
+        matrices = [_densify_spark_vectors(chunk, width) for chunk in column.chunks]
+        return np.concatenate([np.empty((0, width), np.float32), *matrices])
+    if (pc.list_value_length(column).to_numpy() != width).any():
         raise ValueError(LENGTH_MISMATCH.format(width))
-    return read_numbers(column.flatten()).reshape(-1, width)
+    return read_numbers(pc.list_flatten(column)).reshape(-1, width)
 
 
 def _densify_spark_vectors(column: pa.Array, width: int) -> Floats:
@@ -183,14 +175,12 @@ def _densify_spark_vectors(column: pa.Array, width: int) -> Floats:
     is_sparse = column.field("type").to_numpy(zero_copy_only=False) == 0
     values = column.field("values")
     lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
-    if (lengths[~is_sparse] != width).any():
-        raise ValueError(LENGTH_MISMATCH.format(width))
     rows = np.repeat(np.arange(len(column)), lengths)
     # Dense vectors count 0, 1, 2, ... and sparse vectors use their stored indices.
     positions = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
     indices = column.field("indices").flatten().to_numpy(zero_copy_only=False)
     positions[np.repeat(is_sparse, lengths)] = indices
-    if (positions >= width).any():
+    if (lengths[~is_sparse] != width).any() or (positions >= width).any():
         raise ValueError(LENGTH_MISMATCH.format(width))
     dense = np.zeros((len(column), width), np.float32)
     dense[rows, positions] = read_numbers(values.flatten())
@@ -199,8 +189,6 @@ def _densify_spark_vectors(column: pa.Array, width: int) -> Floats:
 
 def read_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Casts a column to strings, so that `3` and `"3"` compare equal across files."""
-    if pa.types.is_dictionary(column.type):
-        column = column.cast(column.type.value_type)
     return column.cast(pa.string())
 
 

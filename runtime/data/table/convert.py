@@ -33,7 +33,7 @@ from diamond.runtime.data.table.formats import (
     TextFormat,
     read_libsvm_width,
 )
-from diamond.runtime.failures import DataError, format_reason
+from diamond.runtime.failures import DataError, as_data_error
 
 # Text up to this many bytes parses in about a second, so it is not cached.
 MAX_UNCACHED_BYTES = 64 * 2**20
@@ -61,18 +61,16 @@ def convert_to_arrow(
     num_bytes, mtime_ns = stat_file(path)
     identity = f"{path.absolute()}\0{num_bytes}\0{mtime_ns}"
     parts_dir = root / CACHE_DIR / make_cache_key(os.fsencode(identity))
-    try:
+    hint = (
+        "large text files are cached there: free up space, or convert the file to "
+        "Parquet"
+    )
+    with as_data_error(f"{path} cannot be converted in {parts_dir}", hint=hint):
         make_cache_dir(root)
         files.make_directory(parts_dir)
         with files.lock_directory(parts_dir):
             parts = _convert_parts(path, text_format, parts_dir, log)
             return [ArrowReader(part) for part in parts]
-    except OSError as error:
-        raise DataError(
-            f"{path} cannot be converted in {parts_dir}: {format_reason(error)}; "
-            "large text files are cached there: free up space, or convert the file to "
-            "Parquet"
-        ) from error
 
 
 def _find_intact_parts(parts_dir: Path) -> dict[int, Path]:
@@ -81,10 +79,9 @@ def _find_intact_parts(parts_dir: Path) -> dict[int, Path]:
     for part in parts_dir.glob("*-*.arrow"):
         try:
             ArrowReader(part)
+            parts[_parse_byte_range(part).start] = part
         except pa.ArrowException:
             part.unlink()
-        else:
-            parts[_parse_byte_range(part).start] = part
     return parts
 
 

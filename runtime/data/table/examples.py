@@ -16,7 +16,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data.blocks import BlockChecksums
@@ -24,11 +23,9 @@ from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Batch, Fingerprint
 from diamond.runtime.data.paths import make_digest_key
 from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.inputs import InputEncoder
-from diamond.runtime.data.table.layout import ColumnLayout
 from diamond.runtime.data.table.source import RowBlock, hash_file_ends
 from diamond.runtime.data.table.stats import (
     HeldOutSplit,
-    TableStats,
     make_held_out_mask,
     read_weights,
 )
@@ -115,34 +112,29 @@ class ExampleReader:
 
     Attributes:
         blocks: All row blocks of the table.
-        input_encoder: Encoder of the input columns.
+        encoder: Encoder of the input columns, with the table's settings and statistics.
         class_encoding: Encoding of the target column.
-        held_out_counts: Number of held-out rows in each block.
+        split: Selection of the held-out rows.
         fingerprint: File digests, block checksums and preprocessing state.
     """
 
     def __init__(
         self,
         blocks: Sequence[RowBlock],
-        term: Table,
-        loss: Loss,
-        layout: ColumnLayout,
+        encoder: InputEncoder,
         split: HeldOutSplit,
-        stats: TableStats,
+        loss: Loss,
         root: Path,
     ) -> None:
         self.blocks = blocks
-        self.held_out_counts = np.array(split.counts)
-        self.input_encoder = InputEncoder(term, layout, stats)
-        self._stats = stats
-        self._term = term
-        self._layout = layout
-        self._split = split
+        self.encoder = encoder
+        self.split = split
+        config, layout, stats = encoder
         self.class_encoding = ClassEncoding()
         if layout.has_classes:
             targets = tuple(target for target, _ in stats.target_counts)
             self.class_encoding = choose_class_encoding(
-                term.target, targets, loss, stats.num_rows
+                config.target, targets, loss, stats.num_rows
             )
         self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
 
@@ -172,12 +164,12 @@ class ExampleReader:
     def make_empty_batch(self) -> Batch:
         """Returns a batch of zero rows, with the shapes and dtypes of `read`."""
         batch: Batch = {
-            "x": np.empty((0, self.input_encoder.width), np.float32),
+            "x": np.empty((0, self.encoder.width), np.float32),
             "y": np.empty(
                 0, np.int32 if self.class_encoding.yields_indices else np.float32
             ),
         }
-        if self._term.weight:
+        if self.encoder.config.weight:
             batch[EXAMPLE_WEIGHT] = np.empty(0, np.float32)
         return batch
 
@@ -186,7 +178,7 @@ class ExampleReader:
 
         Returns an empty dict if the targets are probabilities rather than classes.
         """
-        are_binary = all(target in (0, 1) for target, _ in self._stats.target_counts)
+        are_binary = dict(self.encoder.stats.target_counts).keys() <= {0, 1}
         if not (self.class_encoding.yields_indices or are_binary):
             return {}
         indices = {
@@ -208,29 +200,30 @@ class ExampleReader:
         Raises:
             DataError: If the block is unreadable, has changed or has invalid values.
         """
+        config, layout, stats = self.encoder
         block = self.blocks[block_index]
-        numbers = self._layout.read_numbers(block)
+        numbers = layout.read_numbers(block)
         targets = self._read_targets(block)
         # Checksum the raw values, since imputation and scaling depend on other blocks.
         checksums = self._checksums[block.file.path]
         checksums.check(self._index_in_file[block_index], numbers.data, targets.data)
-        inputs = self.input_encoder.encode(block, numbers)
-        is_held_out = make_held_out_mask(block_index, block, self._term, self._split)
+        inputs = self.encoder.encode(block, numbers)
+        is_held_out = make_held_out_mask(block_index, block, config, self.split)
         batch: Batch = {"x": inputs, "y": targets}
-        if self._term.weight:
-            weights = read_weights(block, self._term.weight)
+        if config.weight:
+            weights = read_weights(block, config.weight)
             # Normalize to mean 1, so that the loss remains a plain mean over examples.
-            mean_weight = self._stats.total_weight / self._stats.num_train
+            mean_weight = stats.total_weight / stats.num_train
             batch[EXAMPLE_WEIGHT] = weights / np.float32(mean_weight)
         return batch, is_held_out
 
     def _read_targets(self, block: RowBlock) -> NDArray[Any]:
-        name, values = self._layout.target, self.class_encoding.values
+        name, values = self.encoder.layout.target, self.class_encoding.values
         column = block.read_column(name)
         if column.null_count:
             raise DataError(f"{block.file.path}: target `{name}` has missing values")
         with block.wrap_errors(name):
-            if self._layout.has_text_target:
+            if self.encoder.layout.has_text_target:
                 codes = pc.index_in(read_strings(column), value_set=pa.array(values))
                 return np.asarray(codes.to_numpy(), np.int32)
             numbers = read_numbers(column)

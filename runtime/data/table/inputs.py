@@ -25,12 +25,12 @@ class InputEncoder(NamedTuple):
     """The preprocessing of a table's input columns.
 
     Attributes:
-        term: Table settings, of which `scale` and `missing` are used here.
+        config: Table settings, of which `scale` and `missing` are used here.
         layout: Names and widths of the input columns.
         stats: Means, variances and category values of the training table.
     """
 
-    term: Table
+    config: Table
     layout: ColumnLayout
     stats: TableStats
 
@@ -50,13 +50,26 @@ class InputEncoder(NamedTuple):
             DataError: If a value is infinite, or is missing under `missing = refuse`.
         """
         self._fill_missing(block, numbers)
-        if self.term.scale == "standard":
+        if self.config.scale == "standard":
             stddevs = self.stats.stddevs  # 0 for a constant column
             numbers -= np.array(self.stats.means, np.float32)
             numbers /= np.where(stddevs > 0, stddevs, 1).astype(np.float32)
-        categories = self._read_categories(block)
+        matrices = [numbers]
+        vocabularies = zip(self.layout.categories, self.stats.categories, strict=True)
+        for name, values in vocabularies:
+            column = block.read_column(name)
+            if column.null_count and self.config.missing == "refuse":
+                raise DataError(
+                    f"{block.file.path}: column `{name}` has a missing category: set "
+                    "`missing = mean`, or exclude the column"
+                )
+            codes = pc.index_in(read_strings(column), value_set=pa.array(values))
+            # Missing and unseen values get the code -1, and hence a row of zeros.
+            codes = codes.fill_null(-1).to_numpy()
+            one_hot = codes[:, None] == np.arange(len(values))
+            matrices.append(one_hot.astype(np.float32))
         # Avoid copying the matrix if there is nothing to append.
-        return np.concatenate([numbers, *categories], axis=1) if categories else numbers
+        return np.concatenate(matrices, axis=1) if self.layout.categories else numbers
 
     def _fill_missing(self, block: RowBlock, numbers: Floats) -> None:
         """Replaces NaN with the column mean, in place, if the settings allow it."""
@@ -70,7 +83,7 @@ class InputEncoder(NamedTuple):
                 f"{block.file.path}: column `{name}` contains a value that is not "
                 "finite in fp32"
             )
-        if self.term.missing == "refuse":
+        if self.config.missing == "refuse":
             row, feature_index = np.argwhere(~is_finite)[0]
             name = self.layout.find_column(feature_index)
             raise DataError(
@@ -80,24 +93,6 @@ class InputEncoder(NamedTuple):
             )
         means = np.array(self.stats.means, np.float32)
         np.copyto(numbers, means, where=~is_finite)
-
-    def _read_categories(self, block: RowBlock) -> list[Floats]:
-        """Returns one `[rows, num_values]` one-hot matrix per categorical column."""
-        matrices = []
-        vocabularies = zip(self.layout.categories, self.stats.categories, strict=True)
-        for name, values in vocabularies:
-            column = block.read_column(name)
-            if column.null_count and self.term.missing == "refuse":
-                raise DataError(
-                    f"{block.file.path}: column `{name}` has a missing category: set "
-                    "`missing = mean`, or exclude the column"
-                )
-            codes = pc.index_in(read_strings(column), value_set=pa.array(values))
-            # Missing and unseen values get the code -1, and hence a row of zeros.
-            codes = codes.fill_null(-1).to_numpy()
-            one_hot = codes[:, None] == np.arange(len(values))
-            matrices.append(one_hot.astype(np.float32))
-        return matrices
 
 
 def read_new_rows(encoder: InputEncoder, blocks: Sequence[RowBlock]) -> Floats:

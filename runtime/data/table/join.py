@@ -48,8 +48,8 @@ from diamond.runtime.data.table.columns import (
     read_times,
 )
 from diamond.runtime.data.table.formats import InMemoryReader
-from diamond.runtime.data.table.layout import count_row_bytes
-from diamond.runtime.data.table.open import MAX_IN_MEMORY_BYTES, scan_blocks
+from diamond.runtime.data.table.layout import choose_columns, count_row_bytes
+from diamond.runtime.data.table.open import MAX_IN_MEMORY_BYTES, ScannedTable
 from diamond.runtime.data.table.source import (
     RowBlock,
     TableFile,
@@ -58,6 +58,7 @@ from diamond.runtime.data.table.source import (
     list_paths,
     open_blocks,
 )
+from diamond.runtime.data.table.stats import scan_rows
 from diamond.runtime.failures import DataError, format_reason
 from diamond.runtime.files import write_atomic
 
@@ -145,14 +146,14 @@ class _EncodedParty(NamedTuple):
 
 
 def join_tables(
-    term: Table, root: Path, seed: int, loss: Loss, parties: Parties, log: LogFn
+    config: Table, root: Path, seed: int, loss: Loss, parties: Parties, log: LogFn
 ) -> ArrayDataset:
     """Joins the parties' tables into one in-memory dataset.
 
     Every process must call this, since it communicates with the others.
 
     Args:
-        term: Table settings, with a `key` and a `{party}` placeholder in `files`.
+        config: Table settings, with a `key` and a `{party}` placeholder in `files`.
         root: Base directory for the files and the cache.
         seed: Shuffling seed.
         loss: Training loss, which determines whether targets are classes.
@@ -167,19 +168,19 @@ def join_tables(
         DataError: If a file is unreadable or too large, a shared column is missing or
             ambiguous, or a key is missing or duplicated.
     """
-    key = term.key
+    key = config.key
     assert key is not None
 
     # Round 1: find the keys that all parties have.
     def open_party(party: int) -> tuple[PartyFiles, tuple[list[str], list[str]]]:
-        files = _open_files(root, term.files.replace(PARTY, str(party)), key, log)
+        files = _open_files(root, config.files.replace(PARTY, str(party)), key, log)
         return files, (list(list_columns(files.blocks)), files.key_hashes)
 
     files, disclosed = parties.run_round(open_party)
     column_names, key_hashes = zip(*disclosed, strict=True)
-    owners = _find_owners(term, column_names)
+    owners = _find_owners(config, column_names)
     common = set(key_hashes[0]).intersection(*key_hashes[1:])
-    target_owner = owners[term.target]
+    target_owner = owners[config.target]
     order = [key_hash for key_hash in key_hashes[target_owner] if key_hash in common]
     if not order:
         raise DataError(
@@ -199,18 +200,22 @@ def join_tables(
 
     # Round 3: each party encodes its features as if it had an ordinary table.
     def encode_party(party: int) -> tuple[ArrayDataset, _EncodedParty]:
-        party_term, columns = _select_party_columns(term, column_names, party, shared)
+        party_config, columns = _select_party_columns(
+            config, column_names, party, shared
+        )
         block = files[party].join(columns, order, shared)
-        table = scan_blocks([block], party_term, root, loss)
-        _check_size(len(order), table.layout.numeric_width)
+        layout = choose_columns([block], party_config, loss)
+        _check_size(len(order), layout.numeric_width)
+        split, stats = scan_rows([block], party_config, layout)
+        table = ScannedTable(party_config, root, loss, [block], layout, split, stats)
         # All parties would log the same class names.
-        data = table.load(seed, log if party == parties.local[0] else no_log)
+        data = table.open_in_memory(seed, log if party == parties.local[0] else no_log)
         paths = list_paths(files[party].blocks)
         file_digests = {
             make_digest_key(path, root): hash_file_ends(path) for path in paths
         }
         # Means and categories reveal data, so they must not leave this process.
-        is_private = table.stats.means or table.stats.categories
+        is_private = stats.means or stats.categories
         may_share = len(parties.local) == parties.num_parties or not is_private
         preprocessing = data.fingerprint.preprocessing if may_share else None
         width = data.arrays["x"].shape[1]
@@ -224,7 +229,7 @@ def join_tables(
     # Private preprocessing is replaced by a file name. The hash in the name prevents a
     # mix-up with a file from other data or settings.
     file_digests = tuple(party.file_digests for party in encoded)
-    identity = repr((dataclasses.replace(term, batch=1), file_digests, order))
+    identity = repr((dataclasses.replace(config, batch=1), file_digests, order))
     cache_key = make_cache_key(identity.encode())
     preprocessing = []
     for party, encoding in enumerate(encoded):
@@ -312,11 +317,13 @@ def _describe_row(blocks: Sequence[RowBlock], row: int) -> str:
     return f"row {row - file_start + 1:,} of {path}"
 
 
-def _find_owners(term: Table, column_names: Sequence[Sequence[str]]) -> dict[str, int]:
+def _find_owners(
+    config: Table, column_names: Sequence[Sequence[str]]
+) -> dict[str, int]:
     """Maps each shared column to its only owner, given each party's column names."""
     owners = {}
-    for role, name in list_shared_columns(term).items():
-        match_columns([name], _union_columns(column_names), role)
+    for role, name in list_shared_columns(config).items():
+        match_columns([name], itertools.chain(*column_names), role)
         candidates = [
             party for party, columns in enumerate(column_names) if name in columns
         ]
@@ -327,10 +334,6 @@ def _find_owners(term: Table, column_names: Sequence[Sequence[str]]) -> dict[str
             )
         owners[name] = candidates[0]
     return owners
-
-
-def _union_columns(column_names: Sequence[Sequence[str]]) -> list[str]:
-    return list(dict.fromkeys(name for columns in column_names for name in columns))
 
 
 def _log_skipped_rows(
@@ -359,7 +362,7 @@ def _log_skipped_rows(
 
 
 def _select_party_columns(
-    term: Table,
+    config: Table,
     column_names: Sequence[Sequence[str]],
     party: int,
     shared: Mapping[str, Any],
@@ -367,19 +370,19 @@ def _select_party_columns(
     """Restricts the settings to one party and lists that party's input columns."""
 
     def match_local(patterns: Sequence[str], setting: str) -> tuple[str, ...]:
-        matches = match_columns(patterns, _union_columns(column_names), setting)
+        matches = match_columns(patterns, itertools.chain(*column_names), setting)
         return tuple(name for name in matches if name in column_names[party])
 
-    inputs = match_local(term.inputs, "inputs")
-    categories = match_local(term.categories, "categories")
-    # Test `term.inputs`, not `inputs`: if the patterns match only other parties'
+    inputs = match_local(config.inputs, "inputs")
+    categories = match_local(config.categories, "categories")
+    # Test `config.inputs`, not `inputs`: if the patterns match only other parties'
     # columns, this party must not fall back to using all of its columns.
-    selection = {*inputs, *categories} if term.inputs else set(column_names[party])
-    selection -= {term.key, *shared}
+    selection = {*inputs, *categories} if config.inputs else set(column_names[party])
+    selection -= {config.key, *shared}
     columns = [name for name in column_names[party] if name in selection]
     if not columns:
         raise DataError("no input columns; each party needs at least one")
-    return dataclasses.replace(term, inputs=inputs, categories=categories), columns
+    return dataclasses.replace(config, inputs=inputs, categories=categories), columns
 
 
 def _to_json_values(column: pa.ChunkedArray) -> list[Any]:

@@ -87,12 +87,14 @@ def count_row_bytes(num_features: int) -> int:
     return 4 * (num_features + 1)
 
 
-def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> ColumnLayout:
+def choose_columns(
+    blocks: Sequence[RowBlock], config: Table, loss: Loss
+) -> ColumnLayout:
     """Resolves the column settings of a table.
 
     Args:
         blocks: Row blocks of all files of the table.
-        term: Table settings. Without `inputs`, every column that has no other role
+        config: Table settings. Without `inputs`, every column that has no other role
             becomes an input.
         loss: Training loss, which determines whether targets are classes.
 
@@ -100,9 +102,9 @@ def choose_columns(blocks: Sequence[RowBlock], term: Table, loss: Loss) -> Colum
         DataError: If a column is missing or has an unsuitable type.
     """
     kinds = list_columns(blocks)
-    target, *_ = match_columns([term.target], kinds, "target")
-    categories = match_columns(term.categories, kinds, "categories")
-    inputs = _choose_numeric_inputs(term, kinds, target, categories)
+    target, *_ = match_columns([config.target], kinds, "target")
+    categories = match_columns(config.categories, kinds, "categories")
+    inputs = _choose_numeric_inputs(config, kinds, target, categories)
     has_classes = isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)
     allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
     if not kinds[target].issubset(allowed_kinds):
@@ -130,20 +132,20 @@ def _has_class_indices(block: RowBlock, column: str) -> bool:
 
 
 def _choose_numeric_inputs(
-    term: Table, kinds: dict[str, set[ColumnKind]], target: str, categories: list[str]
+    config: Table, kinds: dict[str, set[ColumnKind]], target: str, categories: list[str]
 ) -> list[str]:
     """Returns the names of the input columns that are not one-hot encoded."""
-    roles = {"weight": term.weight, "group": term.group, "time": term.time}
-    if isinstance(term.partition, ByColumn):
-        roles["partition"] = term.partition.name
+    roles = {"weight": config.weight, "group": config.group, "time": config.time}
+    if isinstance(config.partition, ByColumn):
+        roles["partition"] = config.partition.name
     for role, name in roles.items():
         if name is not None:
             match_columns([name], kinds, role)  # raises if the column is missing
     # A model would memorize a patient ID or a date, so such columns are inputs only if
     # `inputs` names them explicitly.
     reserved = {target, *roles.values(), *categories}
-    if term.inputs:
-        matches = match_columns(term.inputs, kinds, "inputs")
+    if config.inputs:
+        matches = match_columns(config.inputs, kinds, "inputs")
         inputs = [name for name in matches if name not in categories]
         if target in inputs:
             raise DataError(

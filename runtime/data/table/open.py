@@ -26,7 +26,6 @@ from diamond.runtime.data.dataset import (
     LogFn,
     concat_batches,
     format_classes,
-    no_log,
 )
 from diamond.runtime.data.paths import (
     CACHE_DIR,
@@ -37,6 +36,7 @@ from diamond.runtime.data.paths import (
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import read_strings
 from diamond.runtime.data.table.examples import ExampleReader
+from diamond.runtime.data.table.inputs import InputEncoder
 from diamond.runtime.data.table.layout import (
     ColumnLayout,
     choose_columns,
@@ -71,27 +71,24 @@ class ScannedTable(NamedTuple):
     """A table whose statistics are known but whose examples are not yet loaded.
 
     Attributes:
-        term: Table settings: files, column roles and batch size.
+        config: Table settings: files, column roles and batch size.
         root: Directory that file names are relative to.
         loss: Training loss, which determines whether targets are classes.
         blocks: Row blocks of all files.
         layout: Input and target columns.
         split: Selection of the held-out rows.
         stats: Column statistics of this table alone.
+        is_large: Whether the table is streamed.
     """
 
-    term: Table
+    config: Table
     root: Path
     loss: Loss
     blocks: Sequence[RowBlock]
     layout: ColumnLayout
     split: HeldOutSplit
     stats: TableStats
-
-    @property
-    def is_large(self) -> bool:
-        """Whether the table is streamed."""
-        return _is_large(self.blocks, self.layout)
+    is_large: bool = False
 
     def open(self, seed: int, log: LogFn, stats: TableStats | None = None) -> Dataset:
         """Builds the dataset, with `x` as `float32[batch, features]` and scalar `y`.
@@ -106,13 +103,13 @@ class ScannedTable(NamedTuple):
             DataError: If a column's values do not suit its role.
         """
         if not self.is_large:
-            return self.load(seed, log, stats)
+            return self.open_in_memory(seed, log, stats)
         reader = self._make_reader(stats or self.stats, log)
         # Class counts describe this site only, so they use the local statistics.
         class_counts = reader.count_classes(self.stats.target_counts)
-        return StreamedTable(reader, self.term.batch, seed, class_counts)
+        return StreamedTable(reader, self.config.batch, seed, class_counts)
 
-    def load(
+    def open_in_memory(
         self, seed: int, log: LogFn, stats: TableStats | None = None
     ) -> ArrayDataset:
         """Like `open`, but reads all rows into memory, whatever the table's size."""
@@ -124,32 +121,32 @@ class ScannedTable(NamedTuple):
             concat_batches(batches),
             train_rows=np.flatnonzero(~is_held_out),
             held_out_rows=np.flatnonzero(is_held_out),
-            batch_size=self.term.batch,
+            batch_size=self.config.batch,
             seed=seed,
             num_classes=reader.class_encoding.num_classes,
             fingerprint=reader.fingerprint,
         )
 
     def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
-        check_stats(stats, self.term, self.layout)
-        reader = ExampleReader(
-            self.blocks, self.term, self.loss, self.layout, self.split, stats, self.root
-        )
+        check_stats(stats, self.config, self.layout)
+        encoder = InputEncoder(self.config, self.layout, stats)
+        reader = ExampleReader(self.blocks, encoder, self.split, self.loss, self.root)
         if reader.class_encoding.values:
             log(format_classes(reader.class_encoding.values))
         return reader
 
-    def to_json(self) -> list[Any]:
-        """Returns the layout and statistics in a form to send to other sites."""
-        return [self.layout, self.stats]
+    def merge_sites(self, scans: Sequence[Any]) -> TableStats:
+        """Merges the statistics of all sites.
 
-    def merge_sites(self, descriptions: Sequence[list[Any]]) -> TableStats:
-        """Merges the statistics in every site's `to_json()`.
+        Args:
+            scans: Each site's `(layout, stats)`, possibly after a JSON round trip. None
+                for a site whose files are absent, which this table substitutes for.
 
         Raises:
             DataError: If the sites have different columns.
         """
-        layouts, site_stats = zip(*map(lists_to_tuples, descriptions), strict=True)
+        scans = [lists_to_tuples(scan) or (self.layout, self.stats) for scan in scans]
+        layouts, site_stats = zip(*scans, strict=True)
         for site, layout in enumerate(layouts):
             fields = zip(ColumnLayout._fields, layout, layouts[0], strict=True)
             for name, actual, expected in fields:
@@ -183,13 +180,11 @@ class ScannedTable(NamedTuple):
         return values, codes.to_numpy().astype(np.int64)
 
 
-def scan_table(
-    term: Table, root: Path, loss: Loss, log: LogFn = no_log
-) -> ScannedTable:
+def scan_table(config: Table, root: Path, loss: Loss, log: LogFn) -> ScannedTable:
     """Opens the files of a table and computes its column statistics.
 
     Args:
-        term: Table settings: files, column roles and batch size.
+        config: Table settings: files, column roles and batch size.
         root: Base directory for the files and the cache.
         loss: Training loss, which determines whether targets are classes.
         log: Receives messages about slow conversions and scans.
@@ -197,36 +192,25 @@ def scan_table(
     Raises:
         DataError: If a file is unreadable, or a column is missing or has a wrong type.
     """
-    blocks = open_blocks(root, term.files, log)
-    if isinstance(term.held_out, str):
-        held_out = open_blocks(root, term.held_out, log, is_held_out=True)
+    blocks = open_blocks(root, config.files, log)
+    if isinstance(config.held_out, str):
+        held_out = open_blocks(root, config.held_out, log, is_held_out=True)
         overlap = set(list_paths(blocks)) & set(list_paths(held_out))
         if overlap:
             raise DataError(f"{min(overlap)} is in both `files` and `held_out`")
         blocks += held_out
-    return scan_blocks(blocks, term, root, loss, log)
-
-
-def scan_blocks(
-    blocks: Sequence[RowBlock],
-    term: Table,
-    root: Path,
-    loss: Loss,
-    log: LogFn = no_log,
-) -> ScannedTable:
-    """Like `scan_table`, but for row blocks that are already open."""
     if not blocks:
-        raise DataError(f"the files of `{term.files}` have no rows")
-    layout = choose_columns(blocks, term, loss)
-    if not _is_large(blocks, layout):
-        split, stats = scan_rows(blocks, term, layout)
-        return ScannedTable(term, root, loss, blocks, layout, split, stats)
+        raise DataError(f"the files of `{config.files}` have no rows")
+    layout = choose_columns(blocks, config, loss)
+    block_sizes = count_rows(blocks).tolist()
+    if sum(block_sizes) * count_row_bytes(layout.numeric_width) <= MAX_IN_MEMORY_BYTES:
+        split, stats = scan_rows(blocks, config, layout)
+        return ScannedTable(config, root, loss, blocks, layout, split, stats)
 
     # Scanning a large table can take minutes, so the result is cached. The batch size
     # does not affect the result and is excluded from the key.
-    file_stats = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
-    block_sizes = count_rows(blocks).tolist()
-    identity = repr((replace(term, batch=1), loss, file_stats, block_sizes))
+    file_versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
+    identity = repr((replace(config, batch=1), loss, file_versions, block_sizes))
     cache_name = f"{make_cache_key(identity.encode())}.json"
     try:
         cached = parse_json(read_regular(root / CACHE_DIR, cache_name, MAX_STATS_BYTES))
@@ -234,16 +218,11 @@ def scan_blocks(
         split, stats = HeldOutSplit(*split_fields), TableStats(*stats_fields)
     except (OSError, ValueError, TypeError):  # missing or corrupt
         log(f"reading {sum(block_sizes):,} rows once, to compute column statistics")
-        split, stats = scan_rows(blocks, term, layout)
+        split, stats = scan_rows(blocks, config, layout)
         text = json.dumps([split, stats])
         with contextlib.suppress(OSError):  # the next start simply scans again
             write_atomic(make_cache_dir(root), cache_name, text.encode())
-    return ScannedTable(term, root, loss, blocks, layout, split, stats)
-
-
-def _is_large(blocks: Sequence[RowBlock], layout: ColumnLayout) -> bool:
-    row_bytes = count_row_bytes(layout.numeric_width)
-    return int(count_rows(blocks).sum()) * row_bytes > MAX_IN_MEMORY_BYTES
+    return ScannedTable(config, root, loss, blocks, layout, split, stats, is_large=True)
 
 
 def lists_to_tuples(value: Any) -> Any:

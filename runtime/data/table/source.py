@@ -141,7 +141,8 @@ def open_blocks(
 
     def open_file(path: Path) -> list[TableFile]:
         file_format = FORMATS[path.suffix]
-        constants = _parse_partition_columns(path.relative_to(root))
+        matches = map(PARTITION_DIR.fullmatch, path.relative_to(root).parent.parts)
+        constants = {match[1]: _parse_value(match[2]) for match in matches if match}
         with as_data_error(f"{path} cannot be read as {path.suffix[1:]}", READ_ERRORS):
             if not isinstance(file_format, TextFormat):
                 opened_stat = stat_file(path)
@@ -204,11 +205,6 @@ def hash_file_ends(path: Path) -> str:
         file.seek(max(0, num_bytes - HASHED_BYTES))
         digest.update(file.read(HASHED_BYTES))
     return digest.hexdigest()
-
-
-def _parse_partition_columns(path: Path) -> dict[str, pa.Scalar]:
-    matches = (PARTITION_DIR.fullmatch(name) for name in path.parts[:-1])
-    return {match[1]: _parse_value(match[2]) for match in matches if match}
 
 
 def _parse_value(text: str) -> pa.Scalar:

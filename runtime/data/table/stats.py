@@ -82,58 +82,53 @@ class TableStats(NamedTuple):
         return np.asarray(np.sqrt(np.array(self.sum_squares) / np.array(self.counts)))
 
 
-def split_rows(blocks: Sequence[RowBlock], term: Table) -> HeldOutSplit:
+def split_rows(blocks: Sequence[RowBlock], config: Table) -> HeldOutSplit:
     """Chooses held-out rows by file, at random, by group, or as the latest in time.
 
     Raises:
         DataError: If the `group` or `time` column is constant or invalid.
     """
-    if isinstance(term.held_out, str):
+    if isinstance(config.held_out, str):
         return HeldOutSplit(
             tuple(block.num_rows if block.is_held_out else 0 for block in blocks)
         )
-    if term.held_out == 0 or not (term.group or term.time):
+    if config.held_out == 0 or not (config.group or config.time):
         # Rounding the cumulative count up holds out at least one row. Rounding to six
         # decimals first keeps floating-point error from adding another.
-        ends = np.cumsum(count_rows(blocks)) * term.held_out
+        ends = np.cumsum(count_rows(blocks)) * config.held_out
         ends = np.ceil(np.round(ends, 6)).astype(np.int64)
         return HeldOutSplit(tuple(np.diff(ends, prepend=0).tolist()))
-    keys = _sort_split_keys(blocks, term)
+    stride = math.ceil(int(count_rows(blocks).sum()) / MAX_TIMESTAMPS)
+
+    def sample_keys(block: RowBlock) -> NDArray[np.float64]:
+        keys = read_split_keys(block, config)
+        return np.unique(keys) if config.group else keys[::stride]
+
+    keys = np.concatenate(list(map_in_threads(sample_keys, blocks)))
+    # With `group`, the held-out fraction refers to distinct groups rather than to rows.
+    keys = np.unique(keys) if config.group else np.sort(keys)
     if keys[0] == keys[-1]:
-        name = term.group or term.time
+        name = config.group or config.time
         raise DataError(f"`{name}` is constant, so it cannot define a held-out split")
-    num_held_out = math.ceil(round(len(keys) * term.held_out, 6))
+    num_held_out = math.ceil(round(len(keys) * config.held_out, 6))
     return HeldOutSplit(threshold=float(keys[-num_held_out]))
 
 
-def _sort_split_keys(blocks: Sequence[RowBlock], term: Table) -> NDArray[np.float64]:
-    """Returns the distinct group hashes, or a sample of the timestamps, in order."""
-    if term.group:
-        # The held-out fraction refers to distinct groups rather than to rows.
-        groups = map_in_threads(
-            lambda block: np.unique(read_split_keys(block, term)), blocks
-        )
-        return np.unique(np.concatenate(list(groups)))
-    stride = math.ceil(int(count_rows(blocks).sum()) / MAX_TIMESTAMPS)
-    times = map_in_threads(lambda block: read_split_keys(block, term)[::stride], blocks)
-    return np.sort(np.concatenate(list(times)))
-
-
-def read_split_keys(block: RowBlock, term: Table) -> NDArray[np.float64]:
+def read_split_keys(block: RowBlock, config: Table) -> NDArray[np.float64]:
     """Returns each row's group hash or timestamp. The highest keys are held out."""
-    name = term.group or term.time
+    name = config.group or config.time
     assert name is not None
     with block.wrap_errors(name):
         column = block.read_column(name)
-        return hash_values(column) if term.group else read_times(column)
+        return hash_values(column) if config.group else read_times(column)
 
 
 def make_held_out_mask(
-    block_index: int, block: RowBlock, term: Table, split: HeldOutSplit
+    block_index: int, block: RowBlock, config: Table, split: HeldOutSplit
 ) -> Mask:
     """Returns `bool[rows]`, marking the held-out rows of a block."""
     if split.threshold is not None:
-        return read_split_keys(block, term) >= split.threshold
+        return read_split_keys(block, config) >= split.threshold
     mask = np.zeros(block.num_rows, bool)
     if split.counts[block_index]:
         order = make_fast_permutation(0, block_index, block.num_rows)
@@ -142,13 +137,13 @@ def make_held_out_mask(
 
 
 def scan_rows(
-    blocks: Sequence[RowBlock], term: Table, layout: ColumnLayout
+    blocks: Sequence[RowBlock], config: Table, layout: ColumnLayout
 ) -> tuple[HeldOutSplit, TableStats]:
     """Splits a table and computes the statistics that its settings require.
 
     Args:
         blocks: Row blocks of the table, at least one.
-        term: Table settings, e.g. the held-out fraction and the scaling.
+        config: Table settings, e.g. the held-out fraction and the scaling.
         layout: Input and target columns.
 
     Returns:
@@ -157,16 +152,15 @@ def scan_rows(
     Raises:
         DataError: If a column is unreadable or has too many distinct values.
     """
-    split = split_rows(blocks, term)
+    split = split_rows(blocks, config)
     num_rows = int(count_rows(blocks).sum())
-    needs_means = term.scale == "standard" or term.missing == "mean"
-    needs_values = term.categories or term.weight or layout.has_classes
-    if split.counts and not (needs_means or needs_values):
+    needs_values = config.categories or config.weight or layout.has_classes
+    if split.counts and not (_needs_means(config) or needs_values):
         return split, TableStats(num_rows, num_rows - sum(split.counts))
 
     def scan(index: int) -> TableStats:
-        is_train = ~make_held_out_mask(index, blocks[index], term, split)
-        return _scan_block(blocks[index], term, layout, is_train, needs_means)
+        is_train = ~make_held_out_mask(index, blocks[index], config, split)
+        return _scan_block(blocks[index], config, layout, is_train)
 
     # Merge incrementally, so that per-block statistics need not all stay in memory.
     block_stats = map_in_threads(scan, range(len(blocks)))
@@ -178,7 +172,7 @@ def scan_rows(
     return split._replace(counts=tuple(held_out_counts)), merged
 
 
-def check_stats(stats: TableStats, term: Table, layout: ColumnLayout) -> None:
+def check_stats(stats: TableStats, config: Table, layout: ColumnLayout) -> None:
     """Validates the statistics of a full table, after all merging.
 
     Raises:
@@ -191,19 +185,19 @@ def check_stats(stats: TableStats, term: Table, layout: ColumnLayout) -> None:
     if 0 in stats.counts:
         name = layout.find_column(stats.counts.index(0))
         raise DataError(f"column `{name}` has no finite values in the training rows")
-    if term.weight and not stats.total_weight:
-        raise DataError(f"column `{term.weight}` gives all examples weight 0")
+    if config.weight and not stats.total_weight:
+        raise DataError(f"column `{config.weight}` gives all examples weight 0")
+
+
+def _needs_means(config: Table) -> bool:
+    return config.scale == "standard" or config.missing == "mean"
 
 
 def _scan_block(
-    block: RowBlock,
-    term: Table,
-    layout: ColumnLayout,
-    is_train: Mask,
-    needs_means: bool,
+    block: RowBlock, config: Table, layout: ColumnLayout, is_train: Mask
 ) -> TableStats:
     numbers = np.empty((0, 0), np.float64)
-    if needs_means:
+    if _needs_means(config):
         numbers = layout.read_numbers(block)[is_train].astype(np.float64)
     is_finite = np.isfinite(numbers)  # infinities are rejected later
     counts = is_finite.sum(axis=0).astype(np.float64)
@@ -220,8 +214,8 @@ def _scan_block(
         kind: ColumnKind = "text" if layout.has_text_target else "numbers"
         target_counts = _count_values(block, layout.target, kind, MAX_CLASSES, is_train)
     total_weight = 0.0
-    if term.weight:
-        weights = read_weights(block, term.weight)[is_train]
+    if config.weight:
+        weights = read_weights(block, config.weight)[is_train]
         total_weight = float(weights.sum(dtype=np.float64))
     return TableStats(
         num_rows=block.num_rows,

@@ -13,6 +13,7 @@ import os
 import threading
 from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
 
 import jax
 import numpy as np
@@ -20,7 +21,6 @@ import numpy as np
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     Batch,
-    Fingerprint,
     concat_batches,
     select_rows,
     with_batch_size,
@@ -64,22 +64,23 @@ class StreamedTable:
         class_counts: dict[int, int],
     ) -> None:
         self.num_classes = reader.class_encoding.num_classes
-        self.fingerprint: Fingerprint = reader.fingerprint
+        self.fingerprint = reader.fingerprint
         self._reader = reader
-        train_counts = count_rows(reader.blocks) - reader.held_out_counts
+        held_out_counts = np.array(reader.split.counts)
+        train_counts = count_rows(reader.blocks) - held_out_counts
         self.num_examples = int(train_counts.sum())
         if batch_size > self.num_examples:
             raise DataError(
                 f"`batch = {batch_size}` exceeds the {self.num_examples:,} training "
                 "examples: reduce the batch size"
             )
-        self._held_out_blocks = _choose_held_out_blocks(reader.held_out_counts)
+        self._held_out_blocks = _choose_held_out_blocks(held_out_counts)
         self.counts = SiteCounts(
             self.num_examples,
-            int(reader.held_out_counts[self._held_out_blocks].sum()),
+            int(held_out_counts[self._held_out_blocks].sum()),
             dict(Counter(class_counts).most_common()),
         )
-        row_bytes = count_row_bytes(reader.input_encoder.width)
+        row_bytes = count_row_bytes(reader.encoder.width)
         self._order = BlockOrder(train_counts, batch_size, seed, row_bytes)
         pool = ThreadPoolExecutor(os.cpu_count(), "diamond-table")
         self._lanes = [
@@ -102,9 +103,8 @@ class StreamedTable:
                 # Start all lanes before waiting for any, so that they load in parallel.
                 lane.prefetch(epoch, offset)
                 lane_rows[lane] = range(offset, offset + len(overlap))
-        if not lane_rows:  # there are more processes than rows in a batch
-            return self._reader.make_empty_batch()
-        batches = []
+        # No lane overlaps if there are more processes than rows in a batch.
+        batches = [self._reader.make_empty_batch()]
         for lane, span in lane_rows.items():
             batches += lane.read(epoch, span.start, span.stop)
         return concat_batches(batches)
@@ -135,62 +135,52 @@ def _choose_held_out_blocks(held_out_counts: Integers) -> list[int]:
     return [int(block) for block in blocks[indices.astype(np.int64)]]
 
 
+@dataclass(eq=False)
 class _LaneReader:
     """Reads the rows of one lane, loading one tick ahead.
 
     All state is a cache, so steps may be requested in any order.
     """
 
-    def __init__(
-        self,
-        reader: ExampleReader,
-        order: BlockOrder,
-        lane_index: int,
-        pool: ThreadPoolExecutor,
-    ) -> None:
-        self._reader = reader
-        self._order = order
-        self._lane_index = lane_index
-        self._pool = pool
-        # Keyed by (epoch, tick).
-        self._ticks: dict[tuple[int, int], Future[Batch]] = {}
-        # Pieces that later ticks will use, keyed by (epoch, block position), then age.
-        self._pieces: dict[tuple[int, int], dict[int, Batch]] = {}
-        self._lock = threading.Lock()
+    reader: ExampleReader
+    order: BlockOrder
+    lane_index: int
+    pool: ThreadPoolExecutor
+    # Keyed by (epoch, tick).
+    _ticks: dict[tuple[int, int], Future[Batch]] = field(default_factory=dict)
+    # Pieces that later ticks will use, keyed by (epoch, block position), then age.
+    _pieces: dict[tuple[int, int], dict[int, Batch]] = field(default_factory=dict)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def prefetch(self, epoch: int, start: int) -> None:
         """Starts loading the tick that contains row `start`, without blocking."""
-        tick_ends = self._order.schedule_lane(epoch, self._lane_index).tick_ends
+        tick_ends = self.order.schedule_lane(epoch, self.lane_index).tick_ends
         self._submit((epoch, int(np.searchsorted(tick_ends, start, "right"))))
 
     def read(self, epoch: int, start: int, stop: int) -> list[Batch]:
         """Returns the lane's rows [start, stop) of an epoch, one batch per tick."""
         batches = []
-        tick_ends = self._order.schedule_lane(epoch, self._lane_index).tick_ends
+        tick_ends = self.order.schedule_lane(epoch, self.lane_index).tick_ends
         while start < stop:
             tick = int(np.searchsorted(tick_ends, start, "right"))
             tick_start = int(tick_ends[tick - 1]) if tick else 0
-            end = min(stop, int(tick_ends[tick]))
-            rows = slice(start - tick_start, end - tick_start)
-            batches.append(select_rows(self._await_tick(epoch, tick), rows))
-            start = end
+            examples = self._submit((epoch, tick)).result()
+            rows = slice(start - tick_start, stop - tick_start)
+            batches.append(select_rows(examples, rows))
+            start = int(tick_ends[tick])
+            # Read ahead by one tick and drop all other ticks.
+            is_last = tick + 1 == len(tick_ends)
+            next_tick = (epoch + 1, 0) if is_last else (epoch, tick + 1)
+            self._ticks = {key: self._submit(key) for key in ((epoch, tick), next_tick)}
         return batches
-
-    def _await_tick(self, epoch: int, tick: int) -> Batch:
-        examples = self._submit((epoch, tick)).result()
-        num_ticks = len(self._order.schedule_lane(epoch, self._lane_index).tick_ends)
-        next_tick = (epoch, tick + 1) if tick + 1 < num_ticks else (epoch + 1, 0)
-        # Read ahead by one tick and drop all other ticks.
-        self._ticks = {key: self._submit(key) for key in ((epoch, tick), next_tick)}
-        return examples
 
     def _submit(self, key: tuple[int, int]) -> Future[Batch]:
         if key not in self._ticks:
-            self._ticks[key] = self._pool.submit(self._read_tick, *key)
+            self._ticks[key] = self.pool.submit(self._read_tick, *key)
         return self._ticks[key]
 
     def _read_tick(self, epoch: int, tick: int) -> Batch:
-        schedule = self._order.schedule_lane(epoch, self._lane_index)
+        schedule = self.order.schedule_lane(epoch, self.lane_index)
         keys = [(epoch, position) for position in schedule.list_positions(tick)]
         pieces = []
         # Adjacent ticks share most blocks, so concurrent loads would read them twice.
@@ -203,19 +193,19 @@ class _LaneReader:
                 # Each piece belongs to exactly one tick, so it can leave the cache.
                 pieces.append(self._pieces[key].pop(age))
         num_rows = sum(len(piece["y"]) for piece in pieces)
-        order = self._order.shuffle_tick(epoch, self._lane_index, tick, num_rows)
+        order = self.order.shuffle_tick(epoch, self.lane_index, tick, num_rows)
         return select_rows(concat_batches(pieces), order)
 
     def _read_pieces(
         self, epoch: int, position: int, first_age: int
     ) -> dict[int, Batch]:
         """Reads and shuffles a block, and returns its pieces from `first_age` on."""
-        schedule = self._order.schedule_lane(epoch, self._lane_index)
+        schedule = self.order.schedule_lane(epoch, self.lane_index)
         block_index = int(schedule.blocks[position])
         bounds = schedule.bounds[position].tolist()
-        examples, is_held_out = self._reader.read(block_index)
+        examples, is_held_out = self.reader.read(block_index)
         rows = np.flatnonzero(~is_held_out)
-        rows = rows[self._order.shuffle_block(epoch, block_index, len(rows))]
+        rows = rows[self.order.shuffle_block(epoch, block_index, len(rows))]
         return {
             age: select_rows(examples, rows[bounds[age] : bounds[age + 1]])
             for age in range(first_age, len(bounds) - 1)
