@@ -15,6 +15,7 @@ import optax
 
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
 from diamond.compiler.step.task import (
+    PREDICTED,
     Batch,
     Mean,
     Params,
@@ -38,7 +39,12 @@ from diamond.runtime.tasks.losses import (
     map_over_examples,
     reduce_losses,
 )
-from diamond.runtime.tasks.metrics import add_metrics, measure_accuracy, report_means
+from diamond.runtime.tasks.metrics import (
+    check_metrics,
+    compute_metrics,
+    measure_accuracy,
+    report_means,
+)
 from diamond.runtime.tasks.model_variables import ShardFactory, add_model_variables
 from diamond.runtime.tasks.optimizers import (
     build_optimizer,
@@ -48,7 +54,9 @@ from diamond.runtime.tasks.optimizers import (
 from diamond.runtime.tasks.precision import (
     check_dtypes,
     compute_in_bf16,
-    compute_in_fp64,
+    make_precision_casts,
+    widen_init,
+    widen_to_fp64,
 )
 from diamond.runtime.tasks.tracing import trace_init
 
@@ -94,6 +102,8 @@ def build_task(
         task = _build_with_scheme_loss(train, model, tx)
     else:
         task = _build_with_user_loss(train, model, loss, tx)
+    if train.precision == "fp64":
+        task = task._replace(init=widen_init(task.init))
     task = add_model_variables(task, train, model, loss, make_shard)
     return task._replace(
         user_optimizer=optimizer, is_optimizer_named=is_optimizer_named
@@ -101,7 +111,7 @@ def build_task(
 
 
 def make_mean_loss(
-    model: FunctionalModule, example_losses: ExampleLosses
+    model: FunctionalModule, example_losses: ExampleLosses, precision: str
 ) -> Callable[..., Any]:
     """Returns the training loss `(params, batch, groups=None) -> scalar or Mean`.
 
@@ -109,10 +119,13 @@ def make_mean_loss(
     penalty of a mixture of experts. `groups` lists token positions that are routed to
     experts together.
     """
+    model = with_precision(model, precision)
+    casts = make_precision_casts(precision, is_user_loss=False)
 
     def loss(
         params: Params, batch: Batch, groups: TokenGroups | None = None
     ) -> jax.Array | Mean:
+        batch = casts.batch(batch)
         outputs, penalty = apply_with_penalty(model, params, batch["x"], groups)
         losses = example_losses(outputs, batch["y"])
         mean = reduce_losses(apply_example_weights(losses, batch))
@@ -127,28 +140,32 @@ def make_mean_loss(
 def _build_with_scheme_loss(
     train: Train, model: FunctionalModule, optimizer: optax.GradientTransformation
 ) -> Task:
-    term = train.loss
+    check_metrics(train)
     example_losses = make_example_losses(train.loss)
+    loss = make_mean_loss(model, example_losses, train.precision)
     model = with_precision(model, train.precision)
-    loss = make_mean_loss(model, example_losses)
+    casts = make_precision_casts(train.precision, is_user_loss=False)
 
     def predict(params: Params, batch: Batch) -> jax.Array:
-        outputs, _ = apply_with_metrics(model, params, batch["x"])
+        outputs, _ = apply_with_metrics(model, params, casts.batch(batch)["x"])
         return outputs
 
     def model_metrics(params: Params, batch: Batch) -> dict[str, jax.Array]:
         """Returns the statistics that the model itself reports."""
-        _, metrics = apply_with_metrics(model, params, batch["x"])
+        _, metrics = apply_with_metrics(model, params, casts.batch(batch)["x"])
         return metrics
 
     def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
-        """Returns the loss and accuracy of each example."""
+        """Returns each example's loss, accuracy and, for `score`, its outputs."""
+        batch = casts.batch(batch)
         per_example = apply_example_weights(example_losses(outputs, batch["y"]), batch)
         if isinstance(per_example, Mean):
             metrics = {"loss": per_example.sum, WEIGHT: per_example.weight}
         else:
             metrics = {"loss": per_example}
-        accuracy = measure_accuracy(term, outputs, batch["y"])
+        if train.metrics:
+            metrics[PREDICTED] = outputs
+        accuracy = measure_accuracy(train.loss, outputs, batch["y"])
         dtype = metrics["loss"].dtype
         return metrics | {name: value.astype(dtype) for name, value in accuracy.items()}
 
@@ -156,25 +173,25 @@ def _build_with_scheme_loss(
         metrics = output_metrics(predict(params, batch), batch)
         return metrics | model_metrics(params, batch)
 
-    are_logits = isinstance(term, CrossEntropy)
+    score = functools.partial(compute_metrics, train.metrics, train.loss)
+    are_logits = isinstance(train.loss, CrossEntropy)
     task = Task(
         init=model.init,
         loss=loss,
         measure=measure,
-        report=functools.partial(report_means, term),
+        report=functools.partial(report_means, train.loss),
         optimizer=optimizer,
         dims=model.dims,
         module=model.merge,
         export=model.export,
         predictions=Predictions(predict, output_metrics, model_metrics, are_logits),
         routed_loss=loss,
+        score=score if train.metrics else None,
     )
-    if train.precision == "fp64":
-        task = compute_in_fp64(task)
-    # A user-defined loss gets these two wrappers later, once its return type is known.
-    if isinstance(term, CrossEntropy) and term.is_weighted:
-        task = divide_by_weight(task)
-    return add_metrics(task, train)
+    # A user-defined loss gets this wrapper later, once its return type is known.
+    if isinstance(train.loss, CrossEntropy) and train.loss.is_weighted:
+        return divide_by_weight(task)
+    return task
 
 
 def _build_with_user_loss(
@@ -184,6 +201,7 @@ def _build_with_user_loss(
     optimizer: optax.GradientTransformation,
 ) -> Task:
     def loss(params: Params, batch: Batch) -> Any:
+        batch = widen_to_fp64(batch) if train.precision == "fp64" else batch
         return user_loss(model.merge(params), batch)
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
@@ -200,6 +218,4 @@ def _build_with_user_loss(
         module=model.merge,
         export=model.export,
     )
-    if train.precision == "bf16":
-        return compute_in_bf16(task)
-    return compute_in_fp64(task) if train.precision == "fp64" else task
+    return compute_in_bf16(task) if train.precision == "bf16" else task

@@ -32,11 +32,9 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.text import TextDataset
 from diamond.runtime.models import FunctionalModule, functionalize, make_module_factory
-from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task, make_mean_loss
 from diamond.runtime.tasks.losses import LossFn, make_example_losses, make_model_loss
-from diamond.runtime.tasks.precision import widen_to_fp64
 from diamond.runtime.tasks.targets import are_tokens, count_outputs
 
 # JAX caches traces and executables by function identity. Caching models and tasks lets
@@ -47,8 +45,8 @@ CACHE_SIZE = 32
 class _ModelSpec(NamedTuple):
     """A hashable cache key with the arguments of `make_module_factory`."""
 
-    term: Model
-    inputs: tuple[int, ...]
+    model: Model
+    input_shape: tuple[int, ...]
     num_outputs: int
     has_tokens: bool
     remat: str
@@ -58,15 +56,10 @@ class _ModelSpec(NamedTuple):
     has_x64: bool  # part of the key, because it changes default dtypes
 
 
-class _PipelineShape(NamedTuple):
-    num_stages: int
-    chunks_per_stage: int
-
-
 def find_experts(scheme: Scheme) -> Expert | None:
     """Returns the scheme's mixture-of-experts settings, or None if it has none."""
     strategies = (clause.strategy for clause in scheme.parallelism)
-    return next((term for term in strategies if isinstance(term, Expert)), None)
+    return next((config for config in strategies if isinstance(config, Expert)), None)
 
 
 def make_built_in_task(
@@ -87,8 +80,8 @@ def make_built_in_task(
     Raises:
         ValueError: If the model, data and parallelism are incompatible.
     """
-    term, train = scheme.model, scheme.train
-    if term is None:
+    model, train = scheme.model, scheme.train
+    if model is None:
         raise ValueError(f"scheme `{scheme.name}` names no model, and none was given")
     if data is None:
         if not isinstance(scheme.data, Digits | Text | PluginData):
@@ -105,8 +98,8 @@ def make_built_in_task(
     has_tokens = are_tokens(shapes) and not has_numeric_targets(train.loss)
 
     spec = _ModelSpec(
-        term,
-        inputs=shapes["x"].shape[1:],
+        model,
+        input_shape=shapes["x"].shape[1:],
         num_outputs=num_outputs,
         has_tokens=has_tokens,
         remat=train.remat,
@@ -115,21 +108,30 @@ def make_built_in_task(
         adapt=train.adapt,
         has_x64=jax.config.read("jax_enable_x64"),
     )
-    stages = None
+    # User-defined functions may close over mutable state, so they bypass the cache.
+    if loss is not None:  # a user-defined loss always sees the unsharded model
+        return build_task(train, _build_shard(spec, UNSHARDED), loss, optimizer)
+    block_order = None
     if pipeline := next(iter_active_strategies(scheme, Pipeline), None):
         axis, strategy = pipeline
-        stages = _PipelineShape(axis.size, strategy.chunks)
-    # User-defined functions may close over mutable state, so they bypass the cache.
-    build = _build_cached if loss is None and optimizer is None else _build_model_task
-    return build(spec, train, stages, loss, optimizer)
+        if not isinstance(model, Transformer):
+            raise ValueError("`pipeline` needs the blocks of a `transformer`")
+        if model.layers % (axis.size * strategy.chunks):
+            raise ValueError(
+                f"{model.layers} blocks cannot be split into {axis.size} stages of "
+                f"{strategy.chunks} equal chunks each"
+            )
+        block_order = order_stacked_blocks(model.layers, axis.size, strategy.chunks)
+    build = _build_cached if optimizer is None else _build_model_task
+    return build(spec, train, block_order, optimizer)
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
 def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
     """Builds the part of the model that one device computes when split over `axes`."""
     factory = make_module_factory(
-        spec.term,
-        spec.inputs,
+        spec.model,
+        spec.input_shape,
         spec.num_outputs,
         has_tokens=spec.has_tokens,
         axes=axes,
@@ -144,47 +146,31 @@ def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
 def _build_model_task(
     spec: _ModelSpec,
     train: Train,
-    stages: _PipelineShape | None,
-    loss: LossFn | None,
+    block_order: tuple[int, ...] | None,
     optimizer: optax.GradientTransformation | None,
 ) -> Task:
-    """Builds the task. `stages` is None unless the model is pipelined."""
-    term, num_outputs = spec.term, spec.num_outputs
+    """Builds the task. `block_order` is None unless the model is pipelined."""
+    model, num_outputs = spec.model, spec.num_outputs
     full_model = _build_shard(spec, UNSHARDED)
-    if loss is not None:  # a user-defined loss always sees the unsharded model
-        return build_task(train, full_model, loss, optimizer)
-
-    if stages is not None:
-        num_stages, num_chunks = stages
-        if not isinstance(term, Transformer):
-            raise ValueError("`pipeline` needs the blocks of a `transformer`")
-        if term.layers % (num_stages * num_chunks):
-            raise ValueError(
-                f"{term.layers} blocks cannot be split into {num_stages} stages of "
-                f"{num_chunks} equal chunks each"
-            )
-        order = order_stacked_blocks(term.layers, num_stages, num_chunks)
+    if block_order is not None:
+        assert isinstance(model, Transformer)
 
         def pipeline_parts(
             axes: ModelAxes, statistics_axes: tuple[str, ...] = ()
         ) -> PipelineParts:
             losses = make_example_losses(train.loss, num_outputs, axes.tensor)
             return make_transformer_parts(
-                term, num_outputs, losses, train, axes, spec.experts, statistics_axes
+                model, num_outputs, losses, train, axes, spec.experts, statistics_axes
             )
 
-        stacked = with_stacked_blocks(full_model, order)
-        task = build_task(train, stacked, None, optimizer, num_stacked=len(order))
+        stacked = with_stacked_blocks(full_model, block_order)
+        task = build_task(train, stacked, None, optimizer, num_stacked=model.layers)
         return task._replace(pipeline_parts=pipeline_parts)
 
     def sharded_loss(axes: ModelAxes) -> Callable[[Params, Batch], jax.Array]:
         """Returns one device's loss as a function of its parameter shards."""
-        shard = with_precision(_build_shard(spec, axes), train.precision)
         losses = make_example_losses(train.loss, num_outputs, axes.tensor)
-        loss = make_mean_loss(shard, losses)
-        if train.precision == "fp64":
-            return lambda params, batch: loss(params, widen_to_fp64(batch))
-        return loss
+        return make_mean_loss(_build_shard(spec, axes), losses, train.precision)
 
     def make_shard(axes: ModelAxes) -> tuple[FunctionalModule, LossFn]:
         """Like `sharded_loss`, but for training with dropout or batch statistics."""

@@ -7,6 +7,7 @@ as the model. `find_model_call` aborts the loss at the call and captures the arg
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
 from jax.extend.core import get_opaque_trace_state
@@ -31,12 +32,11 @@ class ModelCall(NamedTuple):
         return (*self.args, *self.kwargs.values())
 
 
+@dataclass(eq=False)
 class _ModelCalled(Exception):
     """Control-flow signal that aborts a loss at its call of the model."""
 
-    def __init__(self, call: ModelCall) -> None:
-        super().__init__()
-        self.call = call
+    call: ModelCall
 
 
 class ModelProbe:

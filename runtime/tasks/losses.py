@@ -29,12 +29,12 @@ ExampleLosses = Callable[[jax.Array, jax.Array], jax.Array | Mean]
 
 
 def make_example_losses(
-    term: Loss, num_outputs: int | None = None, group: DeviceGroup | None = None
+    config: Loss, num_outputs: int | None = None, group: DeviceGroup | None = None
 ) -> ExampleLosses:
     """Returns the per-example loss function for a loss setting.
 
     Args:
-        term: The loss and its options. `weights = balanced` must already have been
+        config: The loss and its options. `weights = balanced` must already have been
             resolved by `balance_classes`.
         num_outputs: Output width of the unsharded model. Required with `group`.
         group: Tensor-parallel devices over which the logits may be sharded.
@@ -49,36 +49,47 @@ def make_example_losses(
         >>> losses(jnp.ones((2, 1)), jnp.array([1.0, 3.0])).tolist()
         [0.0, 4.0]
     """
-    match term:
+    match config:
         case CrossEntropy():
-            return functools.partial(_apply_cross_entropy, term, num_outputs, group)
+            return functools.partial(_apply_cross_entropy, config, num_outputs, group)
         case BinaryCrossEntropy():
             return binary_cross_entropy
         case Huber():
-            return functools.partial(huber, delta=term.delta)
+            return functools.partial(huber, delta=config.delta)
         case _:
             return mean_squared_error
 
 
 def _apply_cross_entropy(
-    term: CrossEntropy,
+    config: CrossEntropy,
     num_outputs: int | None,
     group: DeviceGroup | None,
     logits: jax.Array,
     targets: jax.Array,
 ) -> jax.Array | Mean:
-    """Computes the cross-entropy with a term's options, for targets in any encoding."""
+    """Computes the cross-entropy with its options, for targets in any encoding."""
     if logits.shape[-1] == num_outputs:
         # Logits are replicated if the group size does not divide the number of classes.
         group = None
     num_classes = logits.shape[-1] * (1 if group is None else group.size)
-    classes = to_classes(targets, (*logits.shape[:-1], num_classes), term.ignore)
-    if not term.is_weighted:
-        return cross_entropy(logits, classes, group, term.smoothing)
-    losses = _compute_target_losses(logits, classes, group, term.smoothing)
-    weights = _weigh_targets(term, classes, num_classes).astype(losses.dtype)
+    classes = to_classes(targets, (*logits.shape[:-1], num_classes), config.ignore)
+    if not config.is_weighted:
+        return cross_entropy(logits, classes, group, config.smoothing)
+    losses = _compute_target_losses(logits, classes, group, config.smoothing)
+    is_counted = jnp.ones(classes.shape, bool)
+    if config.ignore is not None:
+        is_counted = classes != config.ignore
+    weights = is_counted.astype(losses.dtype)
+    if config.weights is not None:
+        if len(config.weights) != num_classes:
+            raise ValueError(
+                f"`weights` of `cross_entropy` has {len(config.weights)} numbers, but "
+                f"there are {num_classes} classes: use one number per class"
+            )
+        class_weights = jnp.asarray(config.weights, losses.dtype)
+        weights *= class_weights[jnp.clip(classes, 0, num_classes - 1)]
     # A zero weight is not enough, because the loss of an ignored target may be NaN.
-    weighted = jnp.where(_are_ignored(term, classes), 0, weights * losses)
+    weighted = jnp.where(is_counted, weights * losses, 0)
     shape = (len(targets), -1)
     return Mean(weighted.reshape(shape).sum(1), weights.reshape(shape).sum(1))
 
@@ -196,28 +207,6 @@ def _compute_target_losses(
         log_sum = jnp.log(group.sum_over_group(sum_exp)) + max_logit
         losses = log_sum - group.sum_over_group(target_logits)
     return jnp.where((targets >= 0) & (targets < num_classes), losses, jnp.nan)
-
-
-def _weigh_targets(
-    term: CrossEntropy, classes: jax.Array, num_classes: int
-) -> jax.Array:
-    """Returns each target's class weight, or 0 for an ignored target."""
-    is_counted = ~_are_ignored(term, classes)
-    if term.weights is None:
-        return is_counted
-    if len(term.weights) != num_classes:
-        raise ValueError(
-            f"`weights` of `cross_entropy` has {len(term.weights)} numbers, but there "
-            f"are {num_classes} classes: use one number per class"
-        )
-    weights = jnp.asarray(term.weights)[jnp.clip(classes, 0, num_classes - 1)]
-    return weights * is_counted
-
-
-def _are_ignored(term: CrossEntropy, classes: jax.Array) -> jax.Array:
-    if term.ignore is None:
-        return jnp.zeros(classes.shape, bool)
-    return classes == term.ignore
 
 
 def binary_cross_entropy(logits: jax.Array, targets: jax.Array) -> jax.Array:

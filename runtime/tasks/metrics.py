@@ -1,9 +1,9 @@
 """Evaluation metrics: accuracy, perplexity, and optional ones such as F1, AUROC and R2.
 
 Most optional metrics are not means over examples, so they cannot be accumulated batch
-by batch on the devices. Instead, `add_metrics` makes a task's evaluation function,
-`measure`, return the raw model outputs as well. The host collects them for the full
-held-out set and calls `compute_metrics`, which uses NumPy and scikit-learn.
+by batch on the devices. Instead, a task's evaluation function, `measure`, returns the
+raw model outputs as well. The host collects them for the full held-out set and calls
+`compute_metrics`, which uses NumPy and scikit-learn.
 """
 
 import functools
@@ -42,23 +42,23 @@ COUNTED = "counted"
 
 
 def measure_accuracy(
-    term: Loss, outputs: jax.Array, targets: jax.Array
+    loss: Loss, outputs: jax.Array, targets: jax.Array
 ) -> dict[str, jax.Array]:
     """Returns per-example accuracy, or `{}` for regression and token prediction."""
-    if isinstance(term, BinaryCrossEntropy):
+    if isinstance(loss, BinaryCrossEntropy):
         is_correct = (outputs.ravel() > 0) == (targets.ravel() > 0.5)
         return {"accuracy": jnp.mean(is_correct.reshape(len(targets), -1), axis=1)}
-    if not isinstance(term, CrossEntropy) or outputs.ndim > 2:
+    if not isinstance(loss, CrossEntropy) or outputs.ndim > 2:
         return {}
-    classes = to_classes(targets, outputs.shape, term.ignore)
+    classes = to_classes(targets, outputs.shape, loss.ignore)
     is_correct = jnp.argmax(outputs, axis=-1) == classes
-    if term.ignore is None:
+    if loss.ignore is None:
         return {"accuracy": is_correct}
-    is_counted = classes != term.ignore
+    is_counted = classes != loss.ignore
     return {"accuracy": is_correct & is_counted, COUNTED: is_counted}
 
 
-def report_means(term: Loss, means: dict[str, float]) -> dict[str, float]:
+def report_means(loss: Loss, means: dict[str, float]) -> dict[str, float]:
     """Converts the means of per-example values to the reported metrics."""
     metrics = dict(means)
     for prefix in ("", "member_"):  # ensembles also report per-member metrics
@@ -66,49 +66,24 @@ def report_means(term: Loss, means: dict[str, float]) -> dict[str, float]:
             if prefix + divisor in metrics:
                 # This gives the weighted mean, or 0 if all weights are 0.
                 metrics[prefix + name] /= metrics.pop(prefix + divisor) or 1.0
-    if not isinstance(term, CrossEntropy) or "accuracy" in metrics:
+    if not isinstance(loss, CrossEntropy) or "accuracy" in metrics:
         return metrics
     # Token prediction reports perplexity instead of accuracy.
     return {**metrics, "perplexity": _compute_perplexity(metrics["loss"])}
 
 
-def add_metrics(task: Task, train: Train) -> Task:
-    """Makes the evaluations of a task with a built-in loss report `train.metrics`.
-
-    Args:
-        task: Model and loss functions. Returned as is if no metrics are configured.
-        train: Training settings with the metrics and the loss.
-
-    Raises:
-        ValueError: If a metric is incompatible with the loss.
-    """
-    if not train.metrics:
-        return task
+def check_metrics(train: Train) -> None:
+    """Raises `ValueError` if a metric is incompatible with the built-in loss."""
     for metric in train.metrics:
         if not supports_loss(type(metric), train.loss):
             raise ValueError(
                 f"`{term_name(metric)}` cannot be combined with "
                 f"`{term_name(train.loss)}`"
             )
-    predictions = task.predictions
-    assert predictions is not None
-
-    def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
-        return {**predictions.output_metrics(outputs, batch), PREDICTED: outputs}
-
-    def measure_outputs(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        metrics = output_metrics(predictions.predict(params, batch), batch)
-        return {**metrics, **predictions.model_metrics(params, batch)}
-
-    return task._replace(
-        measure=measure_outputs,
-        predictions=predictions._replace(output_metrics=output_metrics),
-        score=functools.partial(compute_metrics, train.metrics, train.loss),
-    )
 
 
 def add_user_loss_metrics(task: Task, metrics: Sequence[Metric]) -> Task:
-    """Like `add_metrics`, but for a user-defined loss, which hides the model's outputs.
+    """Adds `metrics` to a task whose user-defined loss hides the model's outputs.
 
     The metrics compare a separate call, `model(batch["x"])`, with `batch["y"]`.
     """
@@ -178,7 +153,11 @@ def compute_metrics(
         if isinstance(metric, Perplexity):
             scores[name] = _compute_perplexity(mean_loss)
         elif isinstance(metric, MeanAbsoluteError | R2):
-            scores[name] = _score_regression(metric, outputs, targets)
+            from sklearn.metrics import mean_absolute_error, r2_score  # slow to import
+
+            score = r2_score if isinstance(metric, R2) else mean_absolute_error
+            shape = (len(targets), -1)
+            scores[name] = float(score(targets.reshape(shape), outputs.reshape(shape)))
         else:
             scores[name] = _score_classification(metric, loss, outputs, targets)
     return scores
@@ -192,18 +171,6 @@ def _compute_perplexity(mean_loss: float) -> float:
         return math.inf
 
 
-def _score_regression(
-    metric: MeanAbsoluteError | R2, outputs: Array, targets: Array
-) -> float:
-    from sklearn.metrics import mean_absolute_error, r2_score  # slow to import
-
-    score_fn = r2_score if isinstance(metric, R2) else mean_absolute_error
-    num_examples = len(targets)
-    return float(
-        score_fn(targets.reshape(num_examples, -1), outputs.reshape(num_examples, -1))
-    )
-
-
 def _score_classification(
     metric: Accuracy | TopKAccuracy | F1 | Auroc,
     loss: Loss | None,
@@ -211,6 +178,9 @@ def _score_classification(
     targets: Array,
 ) -> float:
     """Computes a classification metric. F1 and AUROC are macro-averaged."""
+    from sklearn.metrics import f1_score, roc_auc_score  # slow to import
+    from sklearn.utils.extmath import softmax
+
     is_binary = isinstance(loss, BinaryCrossEntropy)
     if loss is None and not isinstance(metric, TopKAccuracy):
         # With one output per target, these are the logits of binary labels.
@@ -225,7 +195,7 @@ def _score_classification(
         ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
         classes = np.asarray(to_classes(jnp.asarray(targets), logits.shape, ignore))
         is_counted = classes >= 0
-        scores = _softmax(logits[is_counted].astype(np.float64))
+        scores = softmax(logits[is_counted].astype(np.float64))
         labels = np.arange(scores.shape[-1])
         is_target = classes[is_counted][:, None] == labels
         is_predicted = np.argmax(scores, axis=-1)[:, None] == labels
@@ -235,28 +205,12 @@ def _score_classification(
     if isinstance(metric, Accuracy):
         is_correct = is_target == is_predicted if is_binary else is_target[is_predicted]
         return float(np.mean(is_correct))
-    per_class = _score_each_class(metric, scores, is_target, is_predicted)
+    per_class = []
+    columns = zip(is_target.T, is_predicted.T, scores.T, strict=True)
+    for y_true, y_pred, y_score in columns:
+        # F1 is undefined without positives, and the ROC curve needs both labels.
+        if isinstance(metric, F1) and (y_true.any() or y_pred.any()):
+            per_class.append(f1_score(y_true, y_pred, zero_division=0))
+        elif isinstance(metric, Auroc) and y_true.any() and not y_true.all():
+            per_class.append(roc_auc_score(y_true, y_score))
     return float(np.mean(per_class)) if per_class else math.nan
-
-
-def _softmax(logits: Array) -> Array:
-    exponentials = np.exp(logits - np.max(logits, axis=-1, keepdims=True))
-    return np.asarray(exponentials / np.sum(exponentials, axis=-1, keepdims=True))
-
-
-def _score_each_class(
-    metric: F1 | Auroc, scores: Array, is_target: Array, is_predicted: Array
-) -> list[float]:
-    from sklearn.metrics import f1_score, roc_auc_score  # slow to import
-
-    if isinstance(metric, F1):
-        return [
-            f1_score(y_true, y_pred, zero_division=0)
-            for y_true, y_pred in zip(is_target.T, is_predicted.T, strict=True)
-            if y_true.any() or y_pred.any()  # F1 is undefined without positives
-        ]
-    return [
-        roc_auc_score(y_true, y_score)
-        for y_true, y_score in zip(is_target.T, scores.T, strict=True)
-        if y_true.any() and not y_true.all()  # the ROC curve needs both labels
-    ]

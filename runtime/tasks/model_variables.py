@@ -22,7 +22,7 @@ from diamond.compiler.step.task import (
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.tasks.losses import LossFn, make_model_loss
-from diamond.runtime.tasks.precision import make_precision_casts, widen_to_fp64
+from diamond.runtime.tasks.precision import make_precision_casts, widen_init
 
 # Returns one device's shard of a model that is split over mesh axes, and its loss.
 ShardFactory = Callable[[ModelAxes], tuple[FunctionalModule, LossFn]]
@@ -52,10 +52,6 @@ def add_model_variables(
     casts = make_precision_casts(train.precision, is_user_loss=user_loss is not None)
     full_loss = make_model_loss(train) if user_loss is None else user_loss
 
-    def init(key: jax.Array) -> Params:
-        variables = full_fns.init(key)
-        return widen_to_fp64(variables) if train.precision == "fp64" else variables
-
     def make_loss(
         statistics_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
     ) -> Callable[[Params, Params, Batch], Any]:
@@ -81,7 +77,7 @@ def add_model_variables(
 
     return task._replace(
         variables=ModelVariables(
-            init,
+            widen_init(full_fns.init) if train.precision == "fp64" else full_fns.init,
             make_loss,
             full_fns.start_next_step,
             full_fns.are_statistics,

@@ -125,20 +125,8 @@ def _call_factory(
     signature = next((row for row in signatures if row.name == call.name), None)
     if signature is None:
         raise ValueError(f"unknown {family} `{call.name}`")
-    arguments = _resolve_arguments(call, signature, total_steps)
-    try:
-        if signature.module == "diamond":
-            return SHORTHAND_SCHEDULES[call.name](**arguments, total_steps=total_steps)
-        module = contrib if signature.module == "optax.contrib" else optax
-        return getattr(module, call.name)(**arguments)
-    except (TypeError, ValueError) as error:
-        raise ValueError(f"`{call.name}` cannot be built: {error}") from error
 
-
-def _resolve_arguments(
-    call: Call, signature: Signature, total_steps: int
-) -> dict[str, Any]:
-    """Resolves argument aliases and builds nested schedules and masks."""
+    # Resolve argument aliases and build nested schedules and masks.
     optax_names = {
         parameter.alias or parameter.name: parameter.name
         for parameter in signature.parameters
@@ -162,7 +150,14 @@ def _resolve_arguments(
     for parameter in signature.parameters:
         if parameter.is_required and parameter.name not in arguments:
             raise ValueError(f"`{call.name}` requires the argument `{parameter.name}`")
-    return arguments
+
+    try:
+        if signature.module == "diamond":
+            return SHORTHAND_SCHEDULES[call.name](**arguments, total_steps=total_steps)
+        module = contrib if signature.module == "optax.contrib" else optax
+        return getattr(module, call.name)(**arguments)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"`{call.name}` cannot be built: {error}") from error
 
 
 def warmup_cosine(

@@ -20,7 +20,7 @@ import numpy as np
 from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task
 from diamond.dsl.legality.finding import Finding, LegalityError
 from diamond.dsl.legality.parallelism.pipeline_module import (
@@ -187,8 +187,21 @@ def check_stages(
             f"`ignore`: use a plain mean over examples, or use `zero over {axis.name}`"
         )
     _check_call(module, loss, trace_init(module.full.init), batch, axis)
+
+    # Blocks must keep their input's shape, and `head` must feed the loss.
     assert task.pipeline_parts is not None
-    _check_blocks(module.name, task.pipeline_parts(UNSHARDED), params, batch, axis)
+    parts = task.pipeline_parts(UNSHARDED)
+    ends, blocks = drop_blocks(params), params[BLOCKS]
+    x, _ = jax.eval_shape(parts.embed, ends, None, batch)
+    # Drop the leading dim, along which the blocks are stacked.
+    block = jax.tree.map(lambda p: jax.ShapeDtypeStruct(p.shape[1:], p.dtype), blocks)
+    y = jax.eval_shape(parts.block, block, None, x, batch)
+    input_type, output_type = _format_types(x), _format_types(y)
+    if not isinstance(x, jax.ShapeDtypeStruct) or input_type != output_type:
+        reason = f"a block of `{module.name}` maps {input_type} to {output_type}"
+        raise LegalityError((report_unequal_blocks(axis, reason),))
+    with _report_errors(partial(report_unsupported_loss, axis)):
+        jax.eval_shape(parts.head_loss, ends, None, x, batch)
 
 
 def _check_call(
@@ -213,23 +226,6 @@ def _check_call(
         raise LegalityError((finding,))
 
 
-def _check_blocks(
-    name: str, parts: PipelineParts, params: Params, batch: BatchShapes, axis: Axis
-) -> None:
-    """Checks that blocks keep their input's shape, and that `head` feeds the loss."""
-    ends, blocks = drop_blocks(params), params[BLOCKS]
-    x, _ = jax.eval_shape(parts.embed, ends, None, batch)
-    # Drop the leading dim, along which the blocks are stacked.
-    block = jax.tree.map(lambda p: jax.ShapeDtypeStruct(p.shape[1:], p.dtype), blocks)
-    y = jax.eval_shape(parts.block, block, None, x, batch)
-    input_type, output_type = _format_types(x), _format_types(y)
-    if not isinstance(x, jax.ShapeDtypeStruct) or input_type != output_type:
-        reason = f"a block of `{name}` maps {input_type} to {output_type}"
-        raise LegalityError((report_unequal_blocks(axis, reason),))
-    with _report_errors(partial(report_unsupported_loss, axis)):
-        jax.eval_shape(parts.head_loss, ends, None, x, batch)
-
-
 @contextlib.contextmanager
 def _report_errors(make_finding: Callable[[str], Finding]) -> Iterator[None]:
     """Converts any exception from user code to a `LegalityError`."""
@@ -248,10 +244,7 @@ def _are_equivalent(f: ApplyFn, g: ApplyFn, params: Params, batch: BatchShapes) 
 
     def lower(function: ApplyFn) -> str:
         # The lowered text contains the function's name, so give both the same one.
-        def call(params: Params, batch: Batch) -> Any:
-            return function(params, batch)
-
-        return jax.jit(call).lower(params, batch).as_text()
+        return jax.jit(lambda *args: function(*args)).lower(params, batch).as_text()
 
     # Identical StableHLO proves equivalence. Otherwise, compare on random inputs.
     if lower(f) == lower(g):

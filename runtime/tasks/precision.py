@@ -40,7 +40,7 @@ class PrecisionCasts(NamedTuple):
 
 
 def make_precision_casts(precision: str, is_user_loss: bool) -> PrecisionCasts:
-    """Returns the individual casts, for pipeline stages and stateful losses.
+    """Returns the casts that a precision requires.
 
     Args:
         precision: One of `"fp32"`, `"bf16"` and `"fp64"`.
@@ -71,32 +71,12 @@ def check_dtypes(model: FunctionalModule, precision: str) -> None:
             )
 
 
-def compute_in_fp64(task: Task) -> Task:
-    """Returns a task that casts its initial parameters and every batch to float64."""
-
-    def with_fp64_batch(function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wraps a function whose second argument is a batch."""
-        return lambda x, batch, *args: function(x, widen_to_fp64(batch), *args)
-
-    if predictions := task.predictions:
-        predictions = predictions._replace(
-            predict=with_fp64_batch(predictions.predict),
-            output_metrics=with_fp64_batch(predictions.output_metrics),
-            model_metrics=with_fp64_batch(predictions.model_metrics),
-        )
-    return task._replace(
-        init=_widen_init(task.init),
-        loss=with_fp64_batch(task.loss),
-        measure=with_fp64_batch(task.measure),
-        predictions=predictions,
-        routed_loss=with_fp64_batch(task.routed_loss) if task.routed_loss else None,
-    )
-
-
 @functools.lru_cache(maxsize=32)  # so that tasks of one model share a compilation
-def _widen_init(
+def widen_init(
     base_init: Callable[[jax.Array], Params],
 ) -> Callable[[jax.Array], Params]:
+    """Wraps an initializer to cast its result to float64."""
+
     def init(key: jax.Array) -> Params:
         if not jax.config.read("jax_enable_x64"):
             raise ValueError(

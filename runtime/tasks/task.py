@@ -23,7 +23,6 @@ from diamond.dsl.legality.parallelism.pipeline_module import check_module_parts
 from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
-from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.models import ModuleFactory, functionalize
@@ -82,8 +81,17 @@ def make_task(
             "`expert` requires a built-in model and loss, because it replaces "
             "feed-forward layers and adds an auxiliary loss: declare both in the scheme"
         )
-    if model is not None:
-        _reject_built_in_settings(scheme.train)
+    # These settings would have to rewrite a user-defined model's layers.
+    if model is not None and scheme.train.adapt is not None:
+        raise ValueError(
+            "`adapt` only applies to built-in models: in a user-defined model, add "
+            "`nnx.LoRA` layers and freeze the other parameters with `optax.partition`"
+        )
+    if model is not None and scheme.train.remat != "none":
+        raise ValueError(
+            f"`remat = {scheme.train.remat}` only applies to built-in models: in a "
+            "user-defined model, wrap the blocks in `nnx.remat`"
+        )
 
     if model is None:
         task = make_built_in_task(scheme, data, loss, optimizer)
@@ -97,20 +105,6 @@ def make_task(
     # Federated averaging can weight each site (data owner) by its number of examples.
     sites = data.counts if isinstance(data, SiteDataset) else ()
     return task._replace(site_examples=tuple(site.num_train for site in sites))
-
-
-def _reject_built_in_settings(train: Train) -> None:
-    """Rejects settings that would have to rewrite a user-defined model's layers."""
-    if train.adapt is not None:
-        raise ValueError(
-            "`adapt` only applies to built-in models: in a user-defined model, add "
-            "`nnx.LoRA` layers and freeze the other parameters with `optax.partition`"
-        )
-    if train.remat != "none":
-        raise ValueError(
-            f"`remat = {train.remat}` only applies to built-in models: in a "
-            "user-defined model, wrap the blocks in `nnx.remat`"
-        )
 
 
 def _make_pipeline_task(
@@ -129,7 +123,7 @@ def _make_pipeline_task(
         raise LegalityError(findings)
     train = scheme.train
     axis, strategy = pipeline
-    module = split_module(model)
+    module = split_module(model, parts)
     if problem := inspect_module(model, find_unsupported_variable):
         raise ValueError(
             f"`pipeline over {axis.name}` supports only parameters, dropout state and "

@@ -17,8 +17,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import Jaxpr
 
-from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs, unwrap_jaxpr
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.global_batch import trace_gather_usage
@@ -35,9 +36,9 @@ SPECIAL_TARGETS = (2, -1, -100)  # labels that losses often mask or reweight
 MAX_PARAMETERS = 10**8  # larger models are not tested, as they may not fit one device
 # Test parameters tile this many random numbers. It is prime so that matrix rows differ.
 NOISE_SIZE = 4099
-# Jaxpr fragments that prevent the test. A batch and its single examples would sample
+# Primitives that prevent the test. A batch and its single examples would sample
 # different noise, and a while loop might never terminate on random parameters.
-UNTESTABLE_PRIMITIVES = ("random_bits", "threefry2x32", "random_seed", " while[")
+UNTESTABLE_PRIMITIVES = ("random_bits", "threefry2x32", "random_seed", "while")
 # Keys that `metrics.jsonl` and evaluations already use, and that `aux` must avoid.
 RESERVED_NAMES = (
     "evaluation",
@@ -106,8 +107,7 @@ def _adapt_to_output(task: Task, output: Any) -> Task:
     """Makes `task.loss` return a scalar, given the shapes of what it returns now."""
     if type(output) is tuple and len(output) == 2 and isinstance(output[1], dict):
         output, aux = output
-        _check_aux(aux)
-        task = _with_aux(task)
+        task = _with_aux(task, aux)
     match output:
         case Mean():
             return _with_weighted_loss(task)
@@ -155,8 +155,8 @@ def _warn_if_batch_is_split(scheme: Scheme) -> None:
         )
 
 
-def _check_aux(aux: Mapping[str, Any]) -> None:
-    """Rejects non-scalar values and reserved names."""
+def _with_aux(task: Task, aux: Mapping[str, Any]) -> Task:
+    """Separates `loss` from `loss_and_aux` for a loss that returns `(loss, aux)`."""
     for name, value in aux.items():
         if not isinstance(value, jax.ShapeDtypeStruct) or value.shape != ():
             raise ValueError(
@@ -167,10 +167,6 @@ def _check_aux(aux: Mapping[str, Any]) -> None:
                 f"`{name}` in the `aux` of a loss is already used in the log: choose "
                 "another name"
             )
-
-
-def _with_aux(task: Task) -> Task:
-    """Separates `loss` from `loss_and_aux` for a loss that returns `(loss, aux)`."""
     loss_and_aux: Callable[..., Any] = task.loss
 
     def loss(params: Params, batch: Batch) -> Any:
@@ -236,7 +232,7 @@ def _is_mean_over_examples(
             traced = jax.jit(evaluate).trace(noise, dict(shapes))
     except Exception:  # e.g. a loss that hard-codes the batch size in a reshape
         return False
-    if any(name in str(traced.jaxpr) for name in UNTESTABLE_PRIMITIVES):
+    if _is_untestable(unwrap_jaxpr(traced.jaxpr)):
         return True
     compiled = traced.lower().compile()
     for batch in _make_test_batches(rng, shapes, read_batch):
@@ -253,6 +249,14 @@ def _is_mean_over_examples(
         if not difference <= RELATIVE_TOLERANCE * scale:
             return False
     return True
+
+
+def _is_untestable(jaxpr: Jaxpr) -> bool:
+    return any(
+        equation.primitive.name in UNTESTABLE_PRIMITIVES
+        or any(map(_is_untestable, iter_inner_jaxprs(equation)))
+        for equation in jaxpr.eqns
+    )
 
 
 def _make_test_batches(

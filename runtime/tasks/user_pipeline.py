@@ -19,6 +19,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
 )
 from diamond.compiler.step.task import Batch, Params
+from diamond.dsl.legality.parallelism.pipeline_module import ModuleParts
 from diamond.runtime.models.functional import (
     FunctionalModule,
     ModuleFactory,
@@ -33,7 +34,7 @@ from diamond.runtime.tasks.loss_probe import (
 )
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.precision import PrecisionCasts
-from diamond.runtime.tasks.tracing import inspect_module, trace_init
+from diamond.runtime.tasks.tracing import trace_init
 
 
 class EmbedAndHead(nnx.Module):
@@ -70,14 +71,14 @@ class SplitModule(NamedTuple):
         return ends.head(x)
 
 
-def split_module(model: nnx.Module | ModuleFactory) -> SplitModule:
+def split_module(model: nnx.Module | ModuleFactory, parts: ModuleParts) -> SplitModule:
     """Splits a module that is known to have `embed`, `blocks` and `head`."""
     return SplitModule(
-        name=inspect_module(model, lambda module: type(module).__name__),
+        name=parts.name,
         full=functionalize(model),
         ends=functionalize(select_submodule(model, EmbedAndHead)),
         block=functionalize(select_submodule(model, lambda module: module.blocks[0])),
-        num_blocks=inspect_module(model, lambda module: len(module.blocks)),
+        num_blocks=len(parts.blocks),
     )
 
 
