@@ -109,7 +109,7 @@ def _lost(pair: Pair, reference: ReferenceState) -> dict[str, Any]:
     if how is None:
         return {}
     plan = pair.program.plan
-    key = f"{how.axis}.zero"
+    key = f"{how.axis_name}.zero"
     fresh = pair.program.executables.arrays.mixers[key]
 
     def of_devices(*residuals: Any) -> np.ndarray:
