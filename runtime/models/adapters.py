@@ -23,7 +23,6 @@ import optax
 from flax import nnx
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.dsl.vocabulary.models import Lora
 from diamond.runtime.models.layers import Dense
 
@@ -41,6 +40,7 @@ class Adapter(nnx.Module):
     def __init__(self, dense: Dense, config: Lora, key: jax.Array) -> None:
         dims = dense.kernel.get_metadata("dims")
         num_input_dims = len(dense.in_shape)
+        self.column_group, self.row_group = dense.column_group, dense.row_group
         self.scale = config.alpha / config.rank
         std = 1 / math.sqrt(math.prod(dense.in_shape))
         shape = (*dense.in_shape, config.rank)
@@ -49,26 +49,15 @@ class Adapter(nnx.Module):
         b = jnp.zeros((config.rank, *dense.out_shape), jnp.float32)
         self.b = nnx.Param(b, dims=("rank", *dims[num_input_dims:]))
 
-    def __call__(
-        self,
-        x: jax.Array,
-        column_group: DeviceGroup | None,
-        row_group: DeviceGroup | None,
-    ) -> jax.Array:
-        """Returns the low-rank correction to the layer's output, `[rows, outputs]`.
-
-        Args:
-            x: The layer's flattened input, `[rows, inputs]`.
-            column_group: Devices that split the layer's outputs, or None.
-            row_group: Devices that split the layer's inputs, or None.
-        """
+    def __call__(self, x: jax.Array) -> jax.Array:
+        """Maps `[rows, inputs]` to a low-rank correction, `[rows, outputs]`."""
         a, b = self.a[...], self.b[...]
         # The replicated factor gets only a partial gradient on each device, which
         # `copy_to_group` all-reduces.
-        if column_group is not None:
-            a = column_group.copy_to_group(a)
-        if row_group is not None:
-            b = row_group.copy_to_group(b)
+        if self.column_group is not None:
+            a = self.column_group.copy_to_group(a)
+        if self.row_group is not None:
+            b = self.row_group.copy_to_group(b)
         rank = len(b)
         return self.scale * (x @ a.reshape(-1, rank)) @ b.reshape(rank, -1)
 

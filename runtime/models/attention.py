@@ -80,12 +80,14 @@ class Attention(nnx.Module):
         self.q_norm = make_norm() if config.qk_norm else None
         self.k_norm = make_norm() if config.qk_norm else None
 
-    def __call__(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
+    def __call__(
+        self, x: jax.Array, document_ids: jax.Array | None = None
+    ) -> jax.Array:
         """Applies self-attention and returns an array shaped like `x`.
 
         Args:
             x: Activations, `[examples, tokens, width]`.
-            documents: Optional document ids, `[examples, tokens]`. Tokens attend only
+            document_ids: Optional ids, `[examples, tokens]`. Tokens attend only
                 within their document. Not supported with sequence parallelism.
         """
         if self.is_grouped:
@@ -100,9 +102,9 @@ class Attention(nnx.Module):
             k = apply_rope(k, self.sequence_group, self.freqs)
         attend = partial(causal_attention, window=self.window)
         if self.sequence_group is not None:
-            assert documents is None, "rejected by `check_separator`"
+            assert document_ids is None, "rejected by `check_separator`"
             return self.out(self.sequence_group.attend(q, k, v, attend))
-        return self.out(attend(q, k, v, documents))
+        return self.out(attend(q, k, v, document_ids))
 
 
 def _check_head_groups(num_heads: int, num_kv_heads: int, axes: ModelAxes) -> None:
@@ -130,7 +132,7 @@ def causal_attention(
     q: jax.Array,
     k: jax.Array,
     v: jax.Array,
-    documents: jax.Array | None = None,
+    document_ids: jax.Array | None = None,
     window: int | None = None,
 ) -> jax.Array:
     """Computes causally masked `softmax(q k / sqrt(head_dim)) v` on one device.
@@ -139,7 +141,7 @@ def causal_attention(
         q: Queries, `[examples, tokens, heads, head_dim]`.
         k: Keys, `[examples, tokens, kv_heads, head_dim]`. `kv_heads` divides `heads`.
         v: Values, with the same shape as `k`.
-        documents: Optional document ids, `[examples, tokens]`, to mask attention
+        document_ids: Optional ids, `[examples, tokens]`, to mask attention
             between documents.
         window: If set, each token attends to at most this many tokens, itself included.
 
@@ -155,8 +157,8 @@ def causal_attention(
     is_visible: Any = np.tril(np.ones((num_tokens, num_tokens), bool))
     if window is not None:
         is_visible &= ~np.tril(is_visible, -window)
-    if documents is not None:
-        same_document = documents[:, :, None] == documents[:, None, :]
+    if document_ids is not None:
+        same_document = document_ids[:, :, None] == document_ids[:, None, :]
         # Broadcast over the head dim and, if present, the group dim.
         is_visible &= jnp.expand_dims(same_document, tuple(range(1, scores.ndim - 2)))
     scores = jnp.where(is_visible, scores, -jnp.inf)

@@ -83,23 +83,15 @@ def make_module_factory(
             case Mlp():
                 module = MlpModule(config, math.prod(input_shape), num_outputs, axes)
             case ConvNet():
-                module = ConvNetModule(
-                    config, _add_channel_dim(input_shape), num_outputs
-                )
+                module = ConvNetModule(config, input_shape, num_outputs)
             case ResNet():
-                _, _, in_channels = _add_channel_dim(input_shape)
-                module = ResNetModule(config, in_channels, num_outputs)
+                module = ResNetModule(config, math.prod(input_shape[2:]), num_outputs)
             case _:
                 raise NotImplementedError(f"no module for `{term_name(config)}`")
         # Adapters take their key last, so they do not change the base weights.
         return add_adapters(init_weights(module, rngs), adapt, rngs)
 
     return make_module
-
-
-def _add_channel_dim(image_shape: Shape) -> Shape:
-    """Returns `(height, width, channels)`, with one channel if that dim is missing."""
-    return image_shape if len(image_shape) == 3 else (*image_shape, 1)
 
 
 def _check_transformer(

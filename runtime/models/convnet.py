@@ -62,7 +62,7 @@ class Conv(nnx.Module):
         flat = stacked.reshape(-1, stacked.shape[-1])
         product = flat @ self.kernel[...].reshape(flat.shape[1], -1)
         if self.bias is not None:
-            product = layers.add_broadcast(product, self.bias[...])
+            product = layers.add_in_fp32(product, self.bias[...])
         return product.reshape(*stacked.shape[:3], -1)
 
 
@@ -73,16 +73,17 @@ class ConvNetModule(nnx.Module):
 
     Args:
         config: Architecture hyperparameters.
-        image_shape: Input `(height, width, channels)`.
+        image_shape: Input `(height, width, channels)`, or `(height, width)` for one
+            channel.
         num_outputs: Number of classes or regression targets.
     """
 
     def __init__(
         self, config: ConvNet, image_shape: tuple[int, ...], num_outputs: int
     ) -> None:
-        height, width, in_channels = image_shape
+        height, width, *channel_dim = image_shape
         stage_channels = [config.channels * 2**i for i in range(config.stages)]
-        all_channels = [in_channels, *stage_channels]
+        all_channels = [math.prod(channel_dim), *stage_channels]
         has_norm = config.norm != "none"
         # A normalization layer supplies the bias, if there is one.
         self.stages = nnx.List(

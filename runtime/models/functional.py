@@ -299,16 +299,14 @@ def _make_functional(
         init_module: Maps a PRNG key to a freshly initialized split module.
     """
     flat_params = dict(nnx.to_flat_state(template.params))
-    _check_float_params(flat_params)
     variables = dict(nnx.to_flat_state(template.variables))
     initial_values = {path: v.get_value() for path, v in variables.items()}
-    rng_paths = {p for p, v in variables.items() if isinstance(v, nnx.RngState)}
     # Map string paths back to NNX paths. RNG streams are stored as raw key data, which
     # NNX cannot use directly, so they are not exported.
     module_paths = {
         stringify_path(path): path
         for path in (*flat_params, *variables)
-        if path not in rng_paths
+        if not isinstance(variables.get(path), nnx.RngState)
     }
 
     def export(params: Params) -> Any:
@@ -331,8 +329,14 @@ def _make_functional(
 
     dims, dtypes = {}, {}
     for path, variable in flat_params.items():
+        name, dtype = ".".join(stringify_path(path)), variable.get_value().dtype
+        if not jnp.issubdtype(dtype, jnp.floating):
+            raise ValueError(
+                f"parameter `{name}` of the model has type {dtype}; parameters must "
+                "be floating-point numbers: keep it as a plain array instead"
+            )
         dims[stringify_path(path)] = read_dim_names(variable)
-        dtypes[".".join(stringify_path(path))] = variable.get_value().dtype
+        dtypes[name] = dtype
     variable_fns = make_variable_functions(
         template.variables,
         template.statistic_paths,
@@ -352,14 +356,3 @@ def _make_functional(
 def _convert_to_dict(state: Any) -> Params:
     """Converts an NNX state to a nested, string-keyed dict of plain arrays."""
     return nest_by_strings({p: get_raw_array(v) for p, v in nnx.to_flat_state(state)})
-
-
-def _check_float_params(params: Mapping[Path, Any]) -> None:
-    for path, variable in params.items():
-        dtype = variable.get_value().dtype
-        if not jnp.issubdtype(dtype, jnp.floating):
-            name = ".".join(stringify_path(path))
-            raise ValueError(
-                f"parameter `{name}` of the model has type {dtype}; parameters must "
-                "be floating-point numbers: keep it as a plain array instead"
-            )

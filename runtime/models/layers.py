@@ -10,13 +10,12 @@ compiles several times faster than one sampling operation per weight.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
-from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
@@ -25,7 +24,7 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 Dims = tuple[str, ...]
 M = TypeVar("M", bound=nnx.Module)
 # Scales the output layer's initialization, so that the loss starts near ln(classes).
-HEAD_STD = 0.1
+HEAD_INIT_SCALE = 0.1
 
 
 def make_normal_param(
@@ -119,7 +118,8 @@ class Dense(nnx.Module):
         self.column_group = None if has_all_columns else axes.tensor
         has_all_rows = self.in_shape == tuple(in_shape)
         self.row_group = None if has_all_rows else axes.row_group(dims[:num_in_dims])
-        self.adapter: Any = nnx.data(None)  # `add_adapters` may attach a LoRA adapter.
+        # An optional correction to the product, which `add_adapters` sets for LoRA.
+        self.adapter: Callable[[jax.Array], jax.Array] | None = nnx.data(None)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[..., *in_shape]` to `[..., *out_shape]`."""
@@ -134,12 +134,12 @@ class Dense(nnx.Module):
             kernel = transpose_gradient(kernel)
         y = fp32_einsum("ij,jk->ik", x, kernel) if self.fp32_output else x @ kernel
         if self.adapter is not None:
-            y = y + self.adapter(x, self.column_group, self.row_group)
+            y = y + self.adapter(x)
         if self.row_group is not None:
             y = self.row_group.sum_over_group(y)
         # The bias follows the all-reduce, so that it is added only once.
         if self.bias is not None:
-            y = add_broadcast(y, self.bias[...].reshape(-1))
+            y = add_in_fp32(y, self.bias[...].reshape(-1))
         return y.reshape(*batch_shape, *self.out_shape)
 
 
@@ -152,7 +152,7 @@ def make_head(
     use_bias: bool = True,
 ) -> Dense:
     """Creates an output layer from `width` features to `num_outputs` fp32 logits."""
-    std = HEAD_STD / math.sqrt(width)
+    std = HEAD_INIT_SCALE / math.sqrt(width)
     return Dense(
         (width,),
         (num_outputs,),
@@ -164,7 +164,7 @@ def make_head(
     )
 
 
-@custom_vjp
+@jax.custom_jvp
 def transpose_gradient(kernel: jax.Array) -> jax.Array:
     """An identity that makes XLA compute a kernel's gradient as `(dy.T @ x).T`.
 
@@ -175,16 +175,16 @@ def transpose_gradient(kernel: jax.Array) -> jax.Array:
     return kernel
 
 
-def _transpose_gradient_bwd(_: None, gradient: jax.Array) -> tuple[jax.Array]:
+@transpose_gradient.defjvp
+def _transpose_gradient_jvp(
+    primals: tuple[jax.Array], tangents: tuple[jax.Array]
+) -> tuple[jax.Array, jax.Array]:
     # Without the barriers XLA would cancel the two transposes.
-    transposed = jax.lax.optimization_barrier(gradient.T)
-    return (jax.lax.optimization_barrier(transposed.T),)
+    transposed = jax.lax.optimization_barrier(tangents[0]).T
+    return primals[0], jax.lax.optimization_barrier(transposed).T
 
 
-transpose_gradient.defvjp(lambda kernel: (kernel, None), _transpose_gradient_bwd)
-
-
-def add_broadcast(x: jax.Array, y: jax.Array) -> jax.Array:
+def add_in_fp32(x: jax.Array, y: jax.Array) -> jax.Array:
     """Computes `x + y` in at least fp32 and casts the result to the dtype of `x`.
 
     The gradient of a broadcast `y` sums over all rows, which is inaccurate in bf16.

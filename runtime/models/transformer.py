@@ -31,7 +31,7 @@ from diamond.runtime.models.attention import Attention, unstack
 from diamond.runtime.models.layers import (
     NORMS,
     Dense,
-    add_broadcast,
+    add_in_fp32,
     make_head,
     make_normal_param,
 )
@@ -103,9 +103,11 @@ class BlockBase(nnx.Module):
         self.mlp_norm = NORMS[config.norm](config.width, eps=config.norm_eps)
         self.drop = nnx.Dropout(config.dropout) if config.dropout else None
 
-    def attend(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
+    def attend(self, x: jax.Array, document_ids: jax.Array | None = None) -> jax.Array:
         """Computes `x + dropout(attention(norm(x)))`. See `Attention` for shapes."""
-        return x + self.apply_dropout(self.attention(self.attention_norm(x), documents))
+        return x + self.apply_dropout(
+            self.attention(self.attention_norm(x), document_ids)
+        )
 
     def apply_dropout(self, x: jax.Array) -> jax.Array:
         """Applies dropout, if configured."""
@@ -119,9 +121,11 @@ class TransformerBlock(BlockBase):
         super().__init__(config, axes)
         self.mlp = FeedForward(config, axes)
 
-    def __call__(self, x: jax.Array, documents: jax.Array | None = None) -> jax.Array:
+    def __call__(
+        self, x: jax.Array, document_ids: jax.Array | None = None
+    ) -> jax.Array:
         """Maps `[examples, tokens, width]` to the same shape; see `Attention`."""
-        x = self.attend(x, documents)
+        x = self.attend(x, document_ids)
         return x + self.apply_dropout(self.mlp(self.mlp_norm(x)))
 
 
@@ -129,6 +133,7 @@ class EmbedAndHead(nnx.Module):
     """The layers outside the blocks: embeddings, final norm and output head.
 
     They form a separate module so that a pipeline can run them without the blocks.
+    Full models extend this class, as checkpoints have these layers at the top level.
     Tensor parallelism shards the embedding and the logits by vocabulary.
     """
 
@@ -168,7 +173,7 @@ class EmbedAndHead(nnx.Module):
             else:
                 positions = self.places[: num_local_tokens * self.sequence_group.size]
                 positions = self.sequence_group.select_local(positions)
-            x = add_broadcast(x, positions)
+            x = add_in_fp32(x, positions)
         return x if self.drop is None else self.drop(x)
 
     def compute_logits(self, x: jax.Array) -> jax.Array:
@@ -192,6 +197,7 @@ class TransformerModule(EmbedAndHead):
             inside `shard_map`, and returns logits for its local tokens and vocabulary.
         remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
         separator: If set, an end-of-document token that attention does not cross.
+            Not supported with sequence parallelism, which `check_separator` rejects.
     """
 
     def __init__(
@@ -213,27 +219,27 @@ class TransformerModule(EmbedAndHead):
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
         x = self.embed_tokens(tokens)
-        documents = None
+        document_ids = None
         if self.separator is not None:
             is_separator = tokens == self.separator
             # The cumsum is exclusive, so a separator belongs to the document it ends.
-            documents = jnp.cumsum(is_separator, axis=1) - is_separator
+            document_ids = jnp.cumsum(is_separator, axis=1) - is_separator
         for block in self.blocks:
-            x = self._apply_block(block, x, documents)
+            x = self._apply_block(block, x, document_ids)
         return self.compute_logits(x)
 
     def _apply_block(
-        self, block: TransformerBlock, x: jax.Array, documents: jax.Array | None
+        self, block: TransformerBlock, x: jax.Array, document_ids: jax.Array | None
     ) -> jax.Array:
         """Applies a block under the rematerialization policy `self.remat`."""
         y: jax.Array
         if self.drop is None or self.remat == "none":
-            y = checkpoint_block(lambda h: block(h, documents), self.remat)(x)
+            y = checkpoint_block(lambda h: block(h, document_ids), self.remat)(x)
         else:
             # Dropout increments its RNG counter. Unlike `jax.checkpoint`, `nnx.remat`
             # propagates such mutations out of the wrapped function.
             y = nnx.remat(
-                lambda module, h: module(checkpoint_name(h, BLOCK_INPUT), documents),
+                lambda module, h: module(checkpoint_name(h, BLOCK_INPUT), document_ids),
                 policy=make_checkpoint_policy(self.remat),
             )(block, x)
         return y

@@ -70,8 +70,10 @@ def make_variable_functions(
                 # The stored count advances once per step. Fold it into the key, and let
                 # NNX count this forward pass's calls from zero.
                 count_path = (*path[:-1], "count")
-                keys = _fold_in(values[path], values[count_path])
-                values[path] = make_example_keys(keys, indices[0], len(indices))
+                keys = make_example_keys(values[path], indices[0], len(indices))
+                values[path] = jnp.vectorize(jax.random.fold_in)(
+                    keys, values[count_path]
+                )
                 values[count_path] = jnp.zeros_like(values[count_path])
         module = merge(params, values)
         for _, node in nnx.iter_graph(module):
@@ -130,14 +132,3 @@ def _select_paths(tree: Params, paths: Iterable[Path]) -> dict[Path, Any]:
     leaves = flatten_mapping(tree)
     keys = {path: stringify_path(path) for path in paths}
     return {path: leaves[key] for path, key in keys.items() if key in leaves}
-
-
-def _fold_in(keys: jax.Array, counts: jax.Array) -> jax.Array:
-    """Folds `counts` (`uint32[...]`) into raw threefry `keys` (`uint32[..., 2]`)."""
-
-    def fold_in(key: jax.Array, count: jax.Array) -> jax.Array:
-        typed_key = jax.random.wrap_key_data(key, impl="threefry2x32")
-        return jax.random.key_data(jax.random.fold_in(typed_key, count))
-
-    folded = jax.vmap(fold_in)(keys.reshape(-1, KEY_WORDS), counts.reshape(-1))
-    return folded.reshape(keys.shape)

@@ -31,6 +31,14 @@ def test_dense_joins_several_input_dims() -> None:
     np.testing.assert_allclose(dense(x), expected, atol=1e-5)
 
 
+def test_a_narrowing_dense_has_a_forward_derivative() -> None:
+    graph, params = nnx.split(Dense((3,), (2,), ("mlp", "embed"), std=1.0))
+    ones = jax.tree.map(np.ones_like, params)
+    apply = jax.jit(lambda params: nnx.merge(graph, params)(jnp.ones(3)))
+    _, tangent = jax.jvp(apply, (params,), (ones,))
+    assert tangent.tolist() == [4.0, 4.0]
+
+
 def test_products_have_two_dims_forward_and_backward() -> None:
     dense = Dense((6,), (2, 3), ("embed", "heads", "head_dim"), std=1.0)
 
