@@ -35,9 +35,9 @@ class Stream(IntEnum):
     ROUNDING = 1  # stochastic rounding, e.g. QSGD
     TERNARIES = 2  # TernGrad codes
     INDICES = 3  # random-k indices
-    AGES = 4  # per-coordinate staleness in Hogwild
-    DELAYS = 5  # per-replica staleness
-    LATENESS = 6  # simulated stragglers
+    COORDINATE_DELAYS = 4  # per-coordinate staleness in Hogwild
+    REPLICA_DELAYS = 5  # per-replica staleness
+    STRAGGLERS = 6  # simulated stragglers
     FACTORS = 7  # initial PowerSGD factors
     BASES = 8  # initial GradiVeQ bases
 
@@ -46,9 +46,9 @@ def make_seed(*words: int) -> int:
     """Hashes a sequence of integers, each taken modulo 2^32, into a seed on the host.
 
     Example:
-        >>> make_seed(Stream.AGES, 5) == make_seed(Stream.AGES, 5 + 2**32)
+        >>> make_seed(Stream.BASES, 5) == make_seed(Stream.BASES, 5 + 2**32)
         True
-        >>> make_seed(Stream.AGES, 5) == make_seed(Stream.DELAYS, 5)
+        >>> make_seed(Stream.BASES, 5) == make_seed(Stream.INDICES, 5)
         False
     """
     # NumPy arrays wrap around silently, whereas scalars warn about overflow.

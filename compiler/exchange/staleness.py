@@ -114,7 +114,7 @@ class DelayDistribution(NamedTuple):
 
     def sample(self, clock: jax.Array, wire: Wire) -> jax.Array:
         """Samples this replica's `int32[]` delay at `clock`, inside `shard_map`."""
-        seed = wire.derive_seed(Stream.DELAYS, seed=self.seed)
+        seed = wire.derive_seed(Stream.REPLICA_DELAYS, seed=self.seed)
         quantile = uniform(make_key(seed, clock, wire.rank()), 1)
         is_reached = jnp.asarray(self.thresholds, jnp.float32) <= quantile
         return is_reached.sum(dtype=jnp.int32)

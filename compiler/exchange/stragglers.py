@@ -33,7 +33,7 @@ def sample_late_members(
 
 def drop_if_late(values: Leaves, step: jax.Array, num_late: int, wire: Wire) -> Leaves:
     """Zeroes a straggler's values and scales the others, so the mean skips it."""
-    seed = wire.derive_seed(Stream.LATENESS)
+    seed = wire.derive_seed(Stream.STRAGGLERS)
     is_late = sample_late_members(step, num_late, seed, wire.size)[wire.rank()]
     scale = wire.size * (1 / (wire.size - num_late))
     return map_leaves(lambda v: jnp.where(is_late, 0, v * scale), values)

@@ -102,7 +102,7 @@ class Wire(NamedTuple):
 
         Example:
             >>> wire = mesh_wire("host", 2, seed=3)
-            >>> wire.derive_seed(Stream.AGES) == wire.derive_seed(Stream.AGES, seed=4)
+            >>> wire.derive_seed(Stream.BASES) == wire.derive_seed(Stream.BASES, seed=4)
             False
         """
         if seed is None:

@@ -15,7 +15,7 @@ optimizer, on one device. With x_i the parameters of member i, one step
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -24,6 +24,7 @@ import numpy as np
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.reference import (
+    batches,
     ensemble,
     gathered_loss,
     jax_ops,
@@ -32,10 +33,10 @@ from diamond.runtime.reference import (
 )
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.coded import assign_batch_shards
-from diamond.runtime.reference.consistency import get_rule, is_param_exchange_due
-from diamond.runtime.reference.gradients import differentiate_parts
+from diamond.runtime.reference.consistency.tables import get_rule, is_param_exchange_due
 from diamond.runtime.reference.model_variables import (
     average_variables,
+    differentiate_jointly,
     exchange_variables,
     merge_trees,
 )
@@ -51,6 +52,7 @@ from diamond.runtime.reference.vectors import (
     flatten,
     unflatten,
 )
+from diamond.runtime.reference.weighted_loss import compute_loss_scales, select_loss_sum
 from diamond.runtime.reference.zero_compressed import make_compressed_reduce_scatter
 
 
@@ -73,7 +75,8 @@ class ReferenceEngine:
     """
 
     def __init__(self, scheme: Scheme, task: Task) -> None:
-        if scheme.train.precision == "fp64" and not jax_ops.has_fp64():
+        has_fp64 = jax.dtypes.canonicalize_dtype(np.float64) == np.float64
+        if scheme.train.precision == "fp64" and not has_fp64:
             raise ValueError("fp64 precision requires `jax_enable_x64`")
         self.scheme = scheme
         self.task = gathered_loss.gather_over_members(task)
@@ -105,28 +108,16 @@ class ReferenceEngine:
         variables = tuple(load(jax.device_put(tree)) for tree in state.variables)
         return state._replace(variables=jax_ops.as_numpy(variables))
 
-    def init_from(self, params: Any) -> ReferenceState:
-        """Returns the state at step 0, with every member starting from `params`."""
-        return self.make_state([params] * self.num_members)
-
     def make_state(
-        self,
-        params: Sequence[Any],
-        *,
-        step: int = 0,
-        optimizer: Iterable[Any] | None = None,
-        keys: Sequence[jax.Array] = (),
-        **overrides: Any,
+        self, params: Sequence[Any], *, keys: Sequence[jax.Array] = (), **overrides: Any
     ) -> ReferenceState:
         """Builds a state, initializing every field that is not passed.
 
         Args:
             params: One parameter tree per member.
-            step: Number of completed steps.
-            optimizer: One optax state per member.
             keys: One PRNG key per member for the model's non-parameter variables.
                 Defaults to `jax.random.key(0)`.
-            overrides: Other `ReferenceState` fields, such as `rules` or `codecs`.
+            overrides: Other `ReferenceState` fields, such as `step` or `rules`.
 
         Raises:
             ValueError: If `params` does not have one entry per member.
@@ -136,10 +127,8 @@ class ReferenceEngine:
                 f"expected {self.num_members} parameter trees, got {len(params)}"
             )
         trees = tuple(jax_ops.as_numpy(tree) for tree in params)
-        if optimizer is None:
-            optimizer = map(jax_ops.cached_jit(self.task.optimizer.init), trees)
-        state = ReferenceState(step, trees, tuple(optimizer))
-        state = phases.init_exchange_states(self.axes, state)
+        opt_states = tuple(map(jax_ops.cached_jit(self.task.optimizer.init), trees))
+        state = phases.init_state(self.axes, trees, opt_states)
         if self.reduce_scatter is not None:
             residuals = tuple(map(self.reduce_scatter.init, trees))
             state = state._replace(zero_residuals=residuals)
@@ -218,8 +207,8 @@ class ReferenceEngine:
         if self.ensemble_axis is None:
             outputs = jax_ops.cached_jit(self.task.measure)(models[0], dict(batch))
         else:
-            [term] = self.ensemble_axis.rules
-            outputs = ensemble.measure_ensemble(self.task, models, dict(batch), term)
+            [config] = self.ensemble_axis.rules
+            outputs = ensemble.measure_ensemble(self.task, models, dict(batch), config)
         values = {name: np.asarray(value) for name, value in outputs.items()}
         predictions = values.pop(PREDICTED, None)
         reports = []
@@ -281,20 +270,53 @@ class ReferenceEngine:
             `state` with new variables and residuals.
         """
         trees = [unflatten(x, state.params[0]) for x in params]
-        results, variables = differentiate_parts(
-            self.scheme, self.task, self.axes, trees, state.variables, batch
-        )
-        state = state._replace(variables=variables)
-        losses = [average_parts([part.loss for part in parts]) for parts in results]
-        part_grads = [[part.grad for part in parts] for parts in results]
+        if state.variables:
+            batch = batches.add_example_indices(batch)
+        shards = assign_batch_shards(batch, self.axes)
+        # Expert routing, ZeRO's codec and stateful layers act on each device's part of
+        # a shard, so `results` holds (loss, gradient) indexed [member][part].
+        num_parts = batches.count_batch_parts(self.scheme, bool(state.variables))
+        parts = [batches.split_batch(shard, num_parts) for shard in shards]
+        losses_per_member = num_parts
+        if state.variables:
+            order = batches.order_microbatches(self.scheme)
+            losses_per_member *= len(order)
+            results, variables = differentiate_jointly(
+                self.task, self.axes, trees, state.variables, parts, order
+            )
+            state = state._replace(variables=variables)
+        else:
+            results = [
+                [self._differentiate_part(x, part) for part in member_parts]
+                for x, member_parts in zip(trees, parts, strict=True)
+            ]
+
+        if self.task.weighted_loss is not None:
+            scales = compute_loss_scales(self.task, self.axes, trees[0], shards)
+            for member, row in enumerate(results):
+                # This loss is a sum, so cancel the means over microbatches and parts.
+                scale = scales[member] * losses_per_member
+                results[member] = [(loss * scale, grad * scale) for loss, grad in row]
+        losses = [average_parts([loss for loss, _ in row]) for row in results]
+        part_grads = [[grad for _, grad in row] for row in results]
         if self.reduce_scatter is None:
             return losses, list(map(average_parts, part_grads)), state
-        grads, residuals = [], []
-        for member, member_grads in enumerate(part_grads):
-            grad, residual = self.reduce_scatter.reduce(state, member, member_grads)
-            grads.append(grad)
-            residuals.append(residual)
-        return losses, grads, state._replace(zero_residuals=tuple(residuals))
+        reduce = self.reduce_scatter.reduce
+        reduced = [reduce(state, member, row) for member, row in enumerate(part_grads)]
+        grads, residuals = zip(*reduced, strict=True)
+        return losses, list(grads), state._replace(zero_residuals=residuals)
+
+    def _differentiate_part(self, params: Tree, part: Batch) -> tuple[Array, Vector]:
+        """Differentiates a stateless model. A weighted loss is left unnormalized."""
+        task, groups = self.task, batches.find_routing_groups(self.scheme, part)
+        if task.weighted_loss is not None:
+            grad_fn = jax_ops.jit_value_and_grad(select_loss_sum(task.weighted_loss))
+        elif groups is not None:
+            grad_fn = jax_ops.jit_value_and_grad(task.routed_loss, groups)
+        else:
+            grad_fn = jax_ops.jit_value_and_grad(task.loss)
+        loss, grad = grad_fn(params, part)
+        return np.asarray(loss), flatten(grad)
 
     def _compute_aux_metrics(
         self, params: Sequence[Vector], state: ReferenceState, batch: Batch

@@ -20,7 +20,7 @@ from diamond.runtime.reference.vectors import Array, Tree
 
 
 def measure_ensemble(
-    task: Task, models: Sequence[Tree], batch: Batch, term: Ensemble
+    task: Task, models: Sequence[Tree], batch: Batch, config: Ensemble
 ) -> dict[str, Array]:
     """Computes the per-example metrics of the combined prediction.
 
@@ -28,7 +28,7 @@ def measure_ensemble(
         task: The model and loss as pure functions. `task.predictions` must be set.
         models: Each member's parameters.
         batch: Examples to evaluate on.
-        term: Ensemble settings from the scheme.
+        config: Ensemble settings from the scheme.
 
     Returns:
         Arrays with a leading dim of examples, by metric name. For comparison,
@@ -42,7 +42,7 @@ def measure_ensemble(
     prediction = _average_logits(outputs) if are_logits else outputs.mean(axis=0)
     metrics: dict[str, Array] = as_numpy(measure_output(prediction, batch))
 
-    if term.consolidation == "vote":
+    if config.consolidation == "vote":
         # A vote yields no probabilities, so only the accuracy is replaced. `argmax`
         # breaks ties in favor of the lower class index.
         one_hot = np.eye(outputs.shape[-1], dtype=outputs.dtype)

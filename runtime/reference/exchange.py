@@ -8,24 +8,22 @@ compiled program does, with a separate codec state for every member and shard.
 """
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 import jax
-import numpy as np
 
 from diamond.dsl.vocabulary import AllReduce
-from diamond.runtime.reference import centralization, jax_ops
-from diamond.runtime.reference.context import ExchangeContext
-from diamond.runtime.reference.shards import DeviceSlices, put_slices, take_slices
+from diamond.runtime.reference import compression, jax_ops
+from diamond.runtime.reference.centralization.tables import exchange_group
+from diamond.runtime.reference.consistency.fragments import assign_fragments
+from diamond.runtime.reference.shards import LeafSlices, put_slices, take_slices
 from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import (
     Array,
-    Layout,
-    LeafIndices,
-    Leaves,
+    Tree,
     Vector,
     average,
     get_layout,
@@ -33,10 +31,6 @@ from diamond.runtime.reference.vectors import (
     split_leaves,
 )
 
-# Maps one group's arrays `[rank][leaf]` and codec states `[rank]` to their new values.
-GroupExchange = Callable[
-    [list[Leaves], list[Any], ExchangeContext], tuple[list[Leaves], list[Any]]
-]
 # One vector per member of the mesh, and the engine state with updated codec states.
 ExchangeResult = tuple[list[Vector], ReferenceState]
 
@@ -46,98 +40,79 @@ def average_over(
     state: ReferenceState,
     values: Sequence[Vector],
     fragment_index: int = 0,
-    leaf_indices: LeafIndices | None = None,
 ) -> ExchangeResult:
     """Replaces each member's vector by its group's mean, like `jax.lax.pmean`.
 
     The axis's current clauses may compress or weight the mean, or substitute another
-    reduction such as Adasum.
+    reduction such as Adasum or a round of gossip.
 
     Args:
         axis: Replica axis to reduce over.
         state: Engine state, which provides the step and the codec states.
-        values: One vector per member of the mesh.
+        values: One `[num_params]` vector per member of the mesh.
         fragment_index: The model fragment, for rules that exchange a part of the model
-            at a time. Each fragment has separate codec states.
-        leaf_indices: The parameter leaves that are packed in `values`. None means all.
+            at a time. Each fragment has separate codec states. Values outside the
+            fragment are returned unchanged.
 
     Returns:
         The reduced vector for every member, and `state` with new codec states.
     """
     agreement = axis.agreement_at(state.step)
-    term, codec = agreement.centralization, agreement.codec_at(state.step)
-
-    def average_group(
-        shards: list[Leaves], states: list[Any], context: ExchangeContext
-    ) -> tuple[list[Leaves], list[Any]]:
-        shards = _weight_by_examples(axis, state.step, shards)
-        mean, states = centralization.reduce_group(term, codec, shards, states, context)
-        return [mean] * len(shards), states
-
-    return map_groups(axis, state, values, average_group, fragment_index, leaf_indices)
-
-
-def map_groups(
-    axis: ReplicaAxis,
-    state: ReferenceState,
-    values: Sequence[Vector],
-    exchange: GroupExchange,
-    fragment_index: int = 0,
-    leaf_indices: LeafIndices | None = None,
-) -> ExchangeResult:
-    """Calls `exchange` once per group and shard, and reassembles the results.
-
-    See `average_over` for the other arguments and the return value.
-    """
-    agreement = axis.agreement_at(state.step)
     layout = get_layout(state.params[0])
-    if leaf_indices is not None:
-        layout = layout.select(leaf_indices)
-    device_slices = _list_device_slices(axis, agreement, layout)
+    paths, shards = _list_shards(axis, agreement, state.params[0], fragment_index)
     exchange_index = agreement.count_exchanges(state.step, fragment_index)
     inputs = [split_leaves(vector, layout) for vector in values]
     # Write to copies, because several devices read the same replicated leaf.
-    outputs = [[np.array(leaf) for leaf in member_leaves] for member_leaves in inputs]
+    outputs = [split_leaves(vector.copy(), layout) for vector in values]
     # Indexed [member][device]. This undoes `_pack_states`.
     codec_states = [
-        [packed] if len(device_slices) == 1 else list(packed)
+        [packed] if len(shards) == 1 else list(packed)
         for packed in state.codec_states(axis, fragment_index)
     ]
-    for group, device in itertools.product(axis.groups, range(len(device_slices))):
-        slices = device_slices[device]
-        shards, states = exchange(
-            [take_slices(inputs[member], slices) for member in group],
+    for group, (device, shard) in itertools.product(axis.groups, enumerate(shards)):
+        messages = [take_slices(inputs[member], shard) for member in group]
+        results, new_states = exchange_group(
+            agreement.centralization,
+            agreement.codec_at(state.step),
+            _weight_by_examples(axis, state.step, messages),
             [codec_states[member][device] for member in group],
-            axis.make_context(group, layout.paths, exchange_index),
+            axis.make_context(group, paths, exchange_index),
         )
         for rank, member in enumerate(group):
-            codec_states[member][device] = states[rank]
-            put_slices(outputs[member], slices, shards[rank])
-    state = state.with_codec_states(axis, fragment_index, _pack_states(codec_states))
+            codec_states[member][device] = new_states[rank]
+            put_slices(outputs[member], shard, results[rank])
+    packed_states = list(map(_pack_states, codec_states))
+    state = state.with_codec_states(axis, fragment_index, packed_states)
     return list(map(join_leaves, outputs)), state
 
 
 def init_codec_states(
-    axis: ReplicaAxis, agreement: Agreement, layout: Layout, leaves: Leaves
-) -> PerMember:
-    """Returns every member's initial codec state for one fragment of the model.
+    axis: ReplicaAxis, agreement: Agreement, params: Tree
+) -> tuple[PerMember, ...]:
+    """Returns initial codec states, indexed `[model fragment][member]`.
 
     Args:
         axis: Replica axis of the exchange.
         agreement: The axis's clauses during the phase that the states are for.
-        layout: Paths and shapes of the fragment's leaves.
-        leaves: The fragment's unsharded leaves. Only shapes and dtypes are used.
+        params: One member's unsharded parameters. Only shapes and dtypes are used.
     """
-    term, codec = agreement.centralization, agreement.compression
-    codec_states: list[list[Any]] = [[] for _ in range(axis.num_members)]
-    device_slices = _list_device_slices(axis, agreement, layout)
-    for group, slices in itertools.product(axis.groups, device_slices):
-        context = axis.make_context(group, layout.paths, exchange_index=0)
-        shard = take_slices(leaves, slices)
-        states = centralization.init(term, codec, shard, axis.size, context)
-        for member, state in zip(group, states, strict=True):
-            codec_states[member].append(state)
-    return _pack_states(codec_states)
+    codec, leaves = agreement.compression, jax.tree.leaves(params)
+    # Messages to a server or to gossip neighbors are quantized by their sender alone.
+    group_size = axis.size if isinstance(agreement.centralization, AllReduce) else 1
+
+    def init_fragment(fragment_index: int) -> PerMember:
+        paths, shards = _list_shards(axis, agreement, params, fragment_index)
+        if not paths:  # The model has fewer layers than fragments.
+            return (None,) * axis.num_members
+        # All members of all groups start from the same state.
+        context = axis.make_context(axis.groups[0], paths, exchange_index=0)
+        states = [
+            compression.init(codec, take_slices(leaves, shard), group_size, context)
+            for shard in shards
+        ]
+        return (_pack_states(states),) * axis.num_members
+
+    return tuple(map(init_fragment, range(agreement.num_fragments)))
 
 
 def average_floats(axis: ReplicaAxis, step: int, trees: Sequence[Any]) -> PerMember:
@@ -164,8 +139,8 @@ def _weight_by_examples(axis: ReplicaAxis, step: int, trees: list[Any]) -> list[
     With n_i of the n training examples at rank i, the plain mean of the N results is
     the weighted mean sum_i (n_i / n) v_i.
     """
-    term = axis.agreement_at(step).centralization
-    if not isinstance(term, AllReduce) or term.weights == "equal":
+    centralization = axis.agreement_at(step).centralization
+    if not isinstance(centralization, AllReduce) or centralization.weights == "equal":
         return trees
 
     def scale(rank: int, leaf: Array) -> Array:
@@ -175,18 +150,21 @@ def _weight_by_examples(axis: ReplicaAxis, step: int, trees: list[Any]) -> list[
     return [jax.tree.map(partial(scale, rank), tree) for rank, tree in enumerate(trees)]
 
 
-def _list_device_slices(
-    axis: ReplicaAxis, agreement: Agreement, layout: Layout
-) -> list[DeviceSlices]:
-    """Returns the shards of a member that are exchanged independently."""
-    term = agreement.centralization
-    if isinstance(term, AllReduce) and term.reduce == "adasum":
+def _list_shards(
+    axis: ReplicaAxis, agreement: Agreement, params: Tree, fragment_index: int
+) -> tuple[tuple[str, ...], list[LeafSlices]]:
+    """Returns a fragment's leaf paths, and its independently exchanged shards."""
+    indices = assign_fragments(params, agreement.num_fragments)[fragment_index]
+    layout = get_layout(params).select(indices)
+    centralization, sharding = agreement.centralization, axis.sharding
+    if isinstance(centralization, AllReduce) and centralization.reduce == "adasum":
         # Adasum's dot products span one full layer, however the layer is sharded.
-        return axis.sharding.split_by_layer(layout).slices_by_device(layout)
-    return axis.sharding.slices_by_device(layout)
+        sharding = sharding.split_by_layer(layout)
+    devices = sharding.slices_by_device(layout)
+    return layout.paths, [list(zip(indices, slices, strict=True)) for slices in devices]
 
 
-def _pack_states(codec_states: list[list[Any]]) -> PerMember:
-    """Converts `[member][device]` codec states to their stored form."""
+def _pack_states(states: list[Any]) -> Any:
+    """Converts the codec states of one member's devices to their stored form."""
     # A single device's state is not wrapped, as that would change checkpoint keys.
-    return tuple(row[0] if len(row) == 1 else tuple(row) for row in codec_states)
+    return states[0] if len(states) == 1 else tuple(states)

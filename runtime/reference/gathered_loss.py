@@ -12,7 +12,6 @@ reuses that path and implements `gather_batch` as an all-gather over the vmapped
 """
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import jax
@@ -41,20 +40,13 @@ def gather_over_members(task: Task) -> Task:
     """
     if not task.gathers_batch:
         return task
-    variables = (
-        _make_dummy_variables(task) if task.variables is None else task.variables
-    )
+    variables = task.variables or _make_dummy_variables(task)
 
     def make_loss(statistics_axes: tuple[str, ...], *args: Any) -> Callable[..., Any]:
         """Like `ModelVariables.loss`, but with `gather_batch` bound while tracing."""
-        return partial(_call_with_gather, variables.loss(statistics_axes, *args))
+        return override_gather(_gather_examples)(variables.loss(statistics_axes, *args))
 
     return task._replace(variables=variables._replace(loss=make_loss))
-
-
-def _call_with_gather(loss: Callable[..., Any], *args: Any) -> Any:
-    with override_gather(_gather_examples):
-        return loss(*args)
 
 
 def _gather_examples(x: jax.Array) -> jax.Array:

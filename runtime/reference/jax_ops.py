@@ -54,8 +54,3 @@ def is_floating(array: Any) -> bool:
     """Whether an array has a floating-point dtype."""
     # Unlike NumPy's, JAX's `issubdtype` recognizes bfloat16 and float8.
     return bool(jax.numpy.issubdtype(array.dtype, np.floating))
-
-
-def has_fp64() -> bool:
-    """Whether JAX has 64-bit types enabled."""
-    return jax.dtypes.canonicalize_dtype(np.float64) == np.float64

@@ -16,7 +16,7 @@ averaged over M. Dropout is seeded by an example's index in the global batch.
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
@@ -29,12 +29,7 @@ from diamond.runtime.reference.gathered_loss import MEMBERS, MICROBATCHES, PARTS
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Tree, Vector, flatten
 
-
-class LossAndGradient(NamedTuple):
-    """The result of differentiating the loss on some examples."""
-
-    loss: Array  # A scalar.
-    grad: Vector  # Shape [num_params].
+LossAndGradient = tuple[Array, Vector]  # A scalar, and an array of shape [num_params].
 
 
 def differentiate_jointly(
@@ -82,7 +77,7 @@ def differentiate_jointly(
         for rank, member in enumerate(group):
             new_variables[member] = next_variables
             results[member] = [
-                LossAndGradient(losses[rank, i], flatten(_take(grads, rank, i)))
+                (losses[rank, i], flatten(_take(grads, rank, i)))
                 for i in range(num_parts)
             ]
     return results, tuple(new_variables)

@@ -33,9 +33,9 @@ class Stream(Enum):
     ROUNDING = 1  # Stochastic rounding in block codecs.
     TERNARIES = 2  # Stochastic rounding in `ternary`.
     INDICES = 3  # Coordinates selected by `randomk`.
-    AGES = 4  # Per-coordinate staleness in `hogwild`.
-    DELAYS = 5  # Per-member delays in `asynchronous` and `stale_synchronous`.
-    LATENESS = 6  # Stragglers under a parameter server or gradient coding.
+    COORDINATE_DELAYS = 4  # Per-coordinate staleness in `hogwild`.
+    REPLICA_DELAYS = 5  # Per-member delays in `asynchronous` and `stale_synchronous`.
+    STRAGGLERS = 6  # Stragglers under a parameter server or gradient coding.
     FACTORS = 7  # Initial right factor of `powersgd`.
     BASES = 8  # Initial basis of `gradiveq`.
 
@@ -60,12 +60,12 @@ def derive_seed(
     Args:
         stream: Consumer of the random numbers.
         axis_name: Name of the mesh axis of the exchange.
-        seed: The run's seed, or the delay distribution's seed for `DELAYS`.
+        seed: The run's seed, or the delay distribution's seed for `REPLICA_DELAYS`.
         outer_rank: Row-major index over the axes outside `axis_name`, so that different
             groups get independent noise. Always 0 for `FACTORS` and `BASES`.
 
     Example:
-        >>> derive_seed(Stream.AGES, "site") == derive_seed(Stream.DELAYS, "site")
+        >>> derive_seed(Stream.BASES, "site") == derive_seed(Stream.INDICES, "site")
         False
     """
     folded = 0

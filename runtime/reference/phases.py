@@ -1,7 +1,7 @@
 """Initializes the communication state of the reference engine, phase by phase.
 
 The clauses of a replica axis can follow a schedule, such as `synchronous` for 100 steps
-and then `local`. `init_exchange_states` allocates the state of every phase up front,
+and then `local`. `init_state` allocates the state of every phase up front,
 which keeps the pytree structure constant. Some of that state depends on the parameters
 at the start of its phase, so the engine calls `start_phases` before every step.
 """
@@ -11,31 +11,33 @@ from collections.abc import Sequence
 from diamond.dsl.vocabulary import Term
 from diamond.runtime.reference import vectors
 from diamond.runtime.reference.centralization import gossip
-from diamond.runtime.reference.consistency import RULES
-from diamond.runtime.reference.consistency.fragments import assign_fragments
+from diamond.runtime.reference.consistency.tables import RULES
 from diamond.runtime.reference.exchange import init_codec_states
 from diamond.runtime.reference.state import PerMember, ReferenceState
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
-from diamond.runtime.reference.vectors import LeafIndices, Tree, Vector
+from diamond.runtime.reference.vectors import Tree, Vector
 
 
-def init_exchange_states(
-    axes: Sequence[ReplicaAxis], state: ReferenceState
+def init_state(
+    axes: Sequence[ReplicaAxis], params: tuple[Tree, ...], opt_states: PerMember
 ) -> ReferenceState:
-    """Fills in the `rules`, `codecs` and `push_sums` fields of `state`.
+    """Returns the state at step 0, with a slot for every phase of every axis.
 
     Args:
         axes: Replica axes, outermost first.
-        state: Every phase is initialized as if it started from these parameters.
+        params: Each member's parameters. Every phase is initialized as if it started
+            from these.
+        opt_states: Each member's optax state.
     """
-    template, flat_params = state.params[0], state.flat_params
+    flat_params = [vectors.flatten(tree) for tree in params]
     rules, codecs, push_sums = [], [], []
     for axis in axes:
+        agreements = axis.agreements
         rules.append(tuple(_init_rule(rule, flat_params) for rule in axis.rules))
-        codecs.append(tuple(_init_codec(axis, a, template) for a in axis.agreements))
-        push_sums.append(tuple(_init_push_sum(a, flat_params) for a in axis.agreements))
-    return state._replace(
-        rules=tuple(rules), codecs=tuple(codecs), push_sums=tuple(push_sums)
+        codecs.append(tuple(init_codec_states(axis, a, params[0]) for a in agreements))
+        push_sums.append(tuple(_init_push_sum(a, flat_params) for a in agreements))
+    return ReferenceState(
+        0, params, opt_states, tuple(rules), tuple(codecs), tuple(push_sums)
     )
 
 
@@ -59,19 +61,3 @@ def _init_rule(rule: Term, params: Sequence[Vector]) -> PerMember:
 
 def _init_push_sum(agreement: Agreement, params: Sequence[Vector]) -> PerMember:
     return tuple(gossip.init(agreement.centralization, x) for x in params)
-
-
-def _init_codec(
-    axis: ReplicaAxis, agreement: Agreement, params: Tree
-) -> tuple[PerMember, ...]:
-    """Returns initial codec states, indexed `[model fragment][member]`."""
-    layout = vectors.get_layout(params)
-    leaves = [leaf for _, leaf in vectors.walk_leaves(params)]
-
-    def init_fragment(indices: LeafIndices) -> PerMember:
-        if not indices:  # The model has fewer layers than fragments.
-            return (None,) * axis.num_members
-        fragment = [leaves[k] for k in indices]
-        return init_codec_states(axis, agreement, layout.select(indices), fragment)
-
-    return tuple(map(init_fragment, assign_fragments(params, agreement.num_fragments)))

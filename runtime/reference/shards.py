@@ -27,6 +27,7 @@ from diamond.runtime.reference.vectors import Layout, Leaves, Tree, walk_leaves
 
 Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
 DeviceSlices = tuple[Slices, ...]  # One device's shard of every leaf.
+LeafSlices = list[tuple[int, Slices]]  # Pairs of a leaf index and a shard of that leaf.
 S = TypeVar("S")
 TENSOR_DIMS = ("heads", "kv_heads", "mlp", "vocab")
 
@@ -127,7 +128,7 @@ UNSHARDED = ReplicaSharding()
 def find_strategy(scheme: Scheme, cls: type[S]) -> S | None:
     """Returns the settings of the strategy `cls`, e.g. `Zero`, or None if unused."""
     strategies = (clause.strategy for clause in scheme.parallelism)
-    return next((term for term in strategies if isinstance(term, cls)), None)
+    return next((config for config in strategies if isinstance(config, cls)), None)
 
 
 def find_strategy_axes(scheme: Scheme, *classes: type) -> dict[str, int]:
@@ -159,15 +160,15 @@ def make_replica_sharding(scheme: Scheme, dims: Tree | None) -> ReplicaSharding:
     )
 
 
-def take_slices(leaves: Leaves, slices: DeviceSlices) -> Leaves:
-    """Returns views of one device's shard of each leaf."""
-    return [leaf[index] for leaf, index in zip(leaves, slices, strict=True)]
+def take_slices(leaves: Leaves, selection: LeafSlices) -> Leaves:
+    """Returns views of the selected shards."""
+    return [leaves[index][slices] for index, slices in selection]
 
 
-def put_slices(leaves: Leaves, slices: DeviceSlices, shards: Leaves) -> None:
-    """Overwrites one device's shard of each leaf in place."""
-    for leaf, index, shard in zip(leaves, slices, shards, strict=True):
-        leaf[index] = shard
+def put_slices(leaves: Leaves, selection: LeafSlices, shards: Leaves) -> None:
+    """Overwrites the selected shards in place."""
+    for (index, slices), shard in zip(selection, shards, strict=True):
+        leaves[index][slices] = shard
 
 
 def list_groups(sizes: tuple[int, ...], axis: int) -> tuple[tuple[int, ...], ...]:

@@ -40,9 +40,9 @@ class ReferenceState(NamedTuple):
     step: int
     params: tuple[Tree, ...]
     optimizer: PerMember
-    rules: tuple[tuple[PerMember, ...], ...] = ()
-    codecs: tuple[tuple[tuple[PerMember, ...], ...], ...] = ()
-    push_sums: tuple[tuple[PerMember, ...], ...] = ()
+    rules: tuple[tuple[PerMember, ...], ...]
+    codecs: tuple[tuple[tuple[PerMember, ...], ...], ...]
+    push_sums: tuple[tuple[PerMember, ...], ...]
     # These three are empty unless the scheme or the model needs them.
     zero_residuals: PerMember = ()
     variables: tuple[Tree, ...] = ()

@@ -19,6 +19,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 from numpy.typing import NDArray
 
@@ -84,16 +85,15 @@ def split_leaves(vector: Vector, layout: Layout) -> Leaves:
     return [vector[start:stop].reshape(shape) for (start, stop), shape in spans]
 
 
-def find_coordinates(layout: Layout, leaf_indices: LeafIndices) -> Vector:
-    """Returns the positions that the selected leaves occupy in the packed vector.
+def mask_leaves(layout: Layout, leaf_indices: LeafIndices) -> Vector:
+    """Returns a mask over the packed vector that is True in the selected leaves.
 
     Example:
-        >>> find_coordinates(Layout(("a", "b", "c"), ((2,), (1,), (2,))), (0, 2))
-        array([0, 1, 3, 4])
+        >>> mask_leaves(Layout(("a", "b", "c"), ((2,), (1,), (2,))), (0, 2)).tolist()
+        [True, True, False, True, True]
     """
-    positions = np.arange(sum(map(math.prod, layout.shapes)))
-    leaves = split_leaves(positions, layout)
-    return join_leaves([leaves[k] for k in leaf_indices])
+    shapes = enumerate(layout.shapes)
+    return join_leaves([np.full(shape, k in leaf_indices) for k, shape in shapes])
 
 
 def unflatten(vector: Vector, like: Tree) -> Tree:
@@ -103,15 +103,9 @@ def unflatten(vector: Vector, like: Tree) -> Tree:
         >>> unflatten(np.arange(3.0), {"b": np.ones(2), "a": np.ones(1)})
         {'a': array([0.]), 'b': array([1., 2.])}
     """
-    return _fill_tree(iter(split_leaves(vector, get_layout(like))), like)
-
-
-def _fill_tree(leaves: Iterator[Array], like: Tree) -> Tree:
-    """Rebuilds `like` with arrays taken from `leaves`, in sorted key order."""
-    return {
-        key: _fill_tree(leaves, child) if isinstance(child, dict) else next(leaves)
-        for key, child in sorted(like.items())
-    }
+    leaves = split_leaves(vector, get_layout(like))
+    tree: Tree = jax.tree.unflatten(jax.tree.structure(like), leaves)
+    return tree
 
 
 def walk_leaves(tree: Tree, prefix: str = "") -> Iterator[tuple[str, Any]]:

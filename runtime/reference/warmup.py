@@ -29,8 +29,8 @@ NUM_DGC_STAGES = 4
 DEFAULT_ADAM_BETAS = {"b1": 0.9, "b2": 0.999}  # The defaults of `optax.adam`.
 
 
-def get_active_codec(term: Term, age: int) -> Term:
-    """Returns the warm-up-free codec that `term` amounts to after `age` steps.
+def get_active_codec(codec: Term, age: int) -> Term:
+    """Returns the warm-up-free codec that `codec` amounts to after `age` steps.
 
     Example:
         >>> dgc = Dgc(density=0.1, warmup=8)
@@ -39,14 +39,14 @@ def get_active_codec(term: Term, age: int) -> Term:
         >>> get_active_codec(PowerSgd(start=3), 2)
         NoCompression()
     """
-    if isinstance(term, PowerSgd):
-        return NoCompression() if age < term.start else replace(term, start=0)
-    if not isinstance(term, Dgc):
-        return term
+    if isinstance(codec, PowerSgd):
+        return NoCompression() if age < codec.start else replace(codec, start=0)
+    if not isinstance(codec, Dgc):
+        return codec
     for stage in range(1, NUM_DGC_STAGES + 1):
-        if age < term.warmup * stage // NUM_DGC_STAGES:
-            return replace(term, density=max(0.25**stage, term.density), warmup=0)
-    return replace(term, warmup=0)
+        if age < codec.warmup * stage // NUM_DGC_STAGES:
+            return replace(codec, density=max(0.25**stage, codec.density), warmup=0)
+    return replace(codec, warmup=0)
 
 
 def get_adam_beta(optimizer: Call, name: Literal["b1", "b2"]) -> float | None:

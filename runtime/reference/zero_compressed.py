@@ -21,26 +21,24 @@ References:
 """
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from diamond.dsl.vocabulary import Expert, NoCompression, Scheme, Term, Zero
-from diamond.runtime.reference import shards, vectors
+from diamond.runtime.reference import compression, shards, vectors
 from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.leaf_selection import find_compressed_leaves
-from diamond.runtime.reference.compression.tables import BLOCK_CODECS, init_push
+from diamond.runtime.reference.compression.tables import BLOCK_CODECS
 from diamond.runtime.reference.consistency.fragments import get_layer_key
 from diamond.runtime.reference.context import ExchangeContext
-from diamond.runtime.reference.shards import DeviceSlices, ReplicaSharding, Slices
+from diamond.runtime.reference.shards import LeafSlices, ReplicaSharding
 from diamond.runtime.reference.state import ReferenceState
-from diamond.runtime.reference.vectors import Layout, Leaves, Tree, Vector
+from diamond.runtime.reference.vectors import Layout, Tree, Vector
 
 # One replica's residuals e_i, indexed [ZeRO group][bucket][device].
 Residuals = tuple[tuple[tuple[Residual, ...], ...], ...]
-# The (leaf index, slices) of every shard in a message, ordered by receiving device.
-Bucket = list[tuple[int, Slices]]
 
 
 @dataclass(frozen=True)
@@ -67,17 +65,14 @@ class CompressedReduceScatter:
         layout = vectors.get_layout(params)
         leaves = vectors.split_leaves(vectors.flatten(params), layout)
 
-        def init_bucket(bucket: Bucket) -> tuple[Residual, ...]:
-            pieces = _read_bucket(leaves, bucket)
+        def init_bucket(bucket: LeafSlices) -> tuple[Residual, ...]:
+            pieces = shards.take_slices(leaves, bucket)
             context = self._make_context(layout, bucket, step=0, replica_index=0)
-            return tuple(
-                init_push(self.codec, pieces, self.sharding.zero_size, context)
-            )
+            residual = compression.init(self.codec, pieces, 1, context)
+            return (residual,) * self.sharding.zero_size
 
-        return tuple(
-            tuple(map(init_bucket, self._list_buckets(layout, devices)))
-            for devices in self.sharding.slices_by_zero_group(layout)
-        )
+        groups = self._iter_buckets(layout)
+        return tuple(tuple(map(init_bucket, buckets)) for buckets in groups)
 
     def reduce(
         self, state: ReferenceState, replica_index: int, part_grads: Sequence[Vector]
@@ -94,58 +89,52 @@ class CompressedReduceScatter:
             The unsharded `[num_params]` gradient, and the new residuals.
         """
         layout = vectors.get_layout(state.params[0])
-        grads = self._average_by_device(part_grads, layout)
-        # Start from the uncompressed mean, and overwrite the compressed shards.
-        means = vectors.average_leaves(grads)
-        residuals = [list(group) for group in state.zero_residuals[replica_index]]
-        for group_index, devices in enumerate(
-            self.sharding.slices_by_zero_group(layout)
-        ):
-            for bucket_index, bucket in enumerate(self._list_buckets(layout, devices)):
-                decoded, new_residuals = BLOCK_CODECS[type(self.codec)].push(
-                    self.codec,
-                    [_read_bucket(leaves, bucket) for leaves in grads],
-                    residuals[group_index][bucket_index],
-                    self._make_context(layout, bucket, state.step, replica_index),
-                    # Every bucket of every device gets a separate noise stream.
-                    rank_offset=bucket_index * len(devices),
-                )
-                _write_bucket_mean(means, bucket, decoded)
-                residuals[group_index][bucket_index] = tuple(new_residuals)
-        return vectors.join_leaves(means), tuple(map(tuple, residuals))
-
-    def _average_by_device(
-        self, part_grads: Sequence[Vector], layout: Layout
-    ) -> list[Leaves]:
-        """Averages over all but the ZeRO axis, so that a device quantizes only once."""
+        # Average over all but the ZeRO axis, so that a device quantizes only once.
         num_params = part_grads[0].size
         grid = np.stack(part_grads).reshape(*self.batch_axes.values(), -1, num_params)
         grid = np.moveaxis(grid, list(self.batch_axes).index(self.axis_name), 0)
-        return [
+        grads = [
             vectors.split_leaves(vectors.average_parts(list(device_grads)), layout)
             for device_grads in grid.reshape(len(grid), -1, num_params)
         ]
+        # Start from the uncompressed mean, and overwrite the compressed shards.
+        means = vectors.average_leaves(grads)
+        residuals = [list(group) for group in state.zero_residuals[replica_index]]
+        for group_index, buckets in enumerate(self._iter_buckets(layout)):
+            for bucket_index, bucket in enumerate(buckets):
+                decoded, new_residuals = BLOCK_CODECS[type(self.codec)].push(
+                    self.codec,
+                    [shards.take_slices(leaves, bucket) for leaves in grads],
+                    residuals[group_index][bucket_index],
+                    self._make_context(layout, bucket, state.step, replica_index),
+                    # Every bucket of every device gets a separate noise stream.
+                    rank_offset=bucket_index * self.sharding.zero_size,
+                )
+                pieces = map(vectors.average_decoded, zip(*decoded, strict=True))
+                shards.put_slices(means, bucket, list(pieces))
+                residuals[group_index][bucket_index] = tuple(new_residuals)
+        return vectors.join_leaves(means), tuple(map(tuple, residuals))
 
-    def _list_buckets(
-        self, layout: Layout, devices: list[DeviceSlices]
-    ) -> list[Bucket]:
-        """Returns a ZeRO group's buckets, one per layer with compressed leaves."""
+    def _iter_buckets(self, layout: Layout) -> Iterator[list[LeafSlices]]:
+        """Yields each ZeRO group's buckets, with shards ordered by receiving device."""
         block_size = BLOCK_CODECS[type(self.codec)].block_size(self.codec)
-        # All devices have shards of the same shapes, so inspect the first one.
-        placeholders = [np.zeros(shape) for shape in layout.shapes]
-        shard = shards.take_slices(placeholders, devices[0])
+        groups = self.sharding.slices_by_zero_group(layout)
+        # All devices have shards of the same shapes, so inspect the first group.
+        first, second, *_ = groups[0]
+        shard = [np.zeros(shape)[first[k]] for k, shape in enumerate(layout.shapes)]
         layers: dict[tuple[str, ...], list[int]] = {}
         for k in find_compressed_leaves(self.codec, shard, layout.paths):
-            is_sharded = devices[0][k] != devices[1][k]
+            is_sharded = first[k] != second[k]
             if is_sharded and shard[k].size >= block_size:
                 layers.setdefault(get_layer_key(layout.paths[k]), []).append(k)
-        return [
-            [(k, slices[k]) for slices, k in itertools.product(devices, leaf_indices)]
-            for leaf_indices in layers.values()
-        ]
+        for devices in groups:
+            yield [
+                [(k, slices[k]) for slices, k in itertools.product(devices, indices)]
+                for indices in layers.values()
+            ]
 
     def _make_context(
-        self, layout: Layout, bucket: Bucket, step: int, replica_index: int
+        self, layout: Layout, bucket: LeafSlices, step: int, replica_index: int
     ) -> ExchangeContext:
         """Returns the paths and seeding inputs for one bucket's exchange."""
         paths = tuple(layout.paths[k] for k, _ in bucket)
@@ -172,13 +161,3 @@ def make_compressed_reduce_scatter(
     return CompressedReduceScatter(
         axis_name, zero.compression, sharding, scheme.train.seed, batch_axes
     )
-
-
-def _read_bucket(leaves: Leaves, bucket: Bucket) -> Leaves:
-    return [leaves[k][slices] for k, slices in bucket]
-
-
-def _write_bucket_mean(leaves: Leaves, bucket: Bucket, decoded: list[Leaves]) -> None:
-    """Overwrites a bucket's shards with the mean of `decoded[device][shard]`."""
-    for (k, slices), *pieces in zip(bucket, *decoded, strict=True):
-        leaves[k][slices] = vectors.average_decoded(pieces)

@@ -55,7 +55,7 @@ def hogwild(
 
     def sample_ages(leaf_index: int, leaf: jax.Array, clock: jax.Array) -> jax.Array:
         """Samples the staleness of every coordinate of one leaf."""
-        seed = fold_in(wire.derive_seed(Stream.AGES), leaf_index)
+        seed = fold_in(wire.derive_seed(Stream.COORDINATE_DELAYS), leaf_index)
         key = make_key(seed, clock, wire.rank())
         # Index the noise by global position, so that sharding does not change ages.
         if global_positions is not None:

@@ -66,7 +66,7 @@ def coded(*, num_stragglers: int, wire: Wire) -> Rule:
 
     def contribute(gradients: Leaves, params: Leaves, state: CodedState) -> Leaves:
         """Keeps the gradients only on the first on-time member of each group."""
-        seed = wire.derive_seed(Stream.LATENESS)
+        seed = wire.derive_seed(Stream.STRAGGLERS)
         is_late = sample_late_members(state.clock, num_stragglers, seed, wire.size)
         group_index, rank_in_group = jnp.divmod(wire.rank(), group_size)
         # The argmin of a boolean mask is the first False.

@@ -30,7 +30,7 @@ from diamond.runtime.reference.vectors import Leaves
 
 
 def average_pushes(
-    term: ParameterServer,
+    config: ParameterServer,
     codec: Term,
     values: list[Leaves],
     states: list[Any],
@@ -39,7 +39,7 @@ def average_pushes(
     """Simulates one round of pushes to the server.
 
     Args:
-        term: Server settings from the scheme.
+        config: Server settings from the scheme.
         codec: Settings of `none` or a block codec.
         values: Gradients, indexed `[member][leaf]`.
         states: Each member's codec state.
@@ -48,8 +48,8 @@ def average_pushes(
     Returns:
         The server's mean of each leaf, and each member's new codec state.
     """
-    stragglers = sample_stragglers(term.backup, len(values), context)
-    weight = len(values) * (1 / (len(values) - term.backup))
+    stragglers = sample_stragglers(config.backup, len(values), context)
+    weight = len(values) * (1 / (len(values) - config.backup))
     if stragglers:
         # Rescale, so that the mean over all members is that of the punctual ones.
         values = [
@@ -73,7 +73,7 @@ def sample_stragglers(
         >>> len(sample_stragglers(2, 5, ExchangeContext("host", (), 0)))
         2
     """
-    seed = context.derive_seed(Stream.LATENESS)
+    seed = context.derive_seed(Stream.STRAGGLERS)
     latencies = [
         noise.sample_bits(seed, context.index, rank, size=1).item()
         for rank in range(num_members)

@@ -2,5 +2,4 @@
 
 from diamond.runtime.reference.compression.tables import all_reduce as all_reduce
 from diamond.runtime.reference.compression.tables import init as init
-from diamond.runtime.reference.compression.tables import init_push as init_push
 from diamond.runtime.reference.compression.tables import push as push

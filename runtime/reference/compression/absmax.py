@@ -24,20 +24,20 @@ from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
 
-def round_trip(term: Int8 | Int4, values: Array, context: BlockContext) -> Array:
+def round_trip(config: Int8 | Int4, values: Array, context: BlockContext) -> Array:
     """Quantizes and dequantizes a vector, preserving its shape and dtype.
 
     Args:
-        term: Codec settings. The class determines the bit width.
-        values: Vector of shape `[num_blocks * term.block]`.
+        config: Codec settings. The class determines the bit width.
+        values: Vector of shape `[num_blocks * config.block]`.
         context: Unused, since rounding is deterministic.
 
     Example:
         >>> round_trip(Int4(block=2), np.array([7.0, -3.6, 0.0, 0.0]), BlockContext())
         array([ 7., -4.,  0.,  0.])
     """
-    max_level = 127 if isinstance(term, Int8) else 7
-    blocks = values.reshape(-1, term.block)
+    max_level = 127 if isinstance(config, Int8) else 7
+    blocks = values.reshape(-1, config.block)
     absmax = np.abs(blocks).max(axis=1, keepdims=True)
     # Multiply by reciprocals, as XLA does. A true division can differ in the last bit
     # and move a value to the next level.

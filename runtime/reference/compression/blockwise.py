@@ -91,33 +91,33 @@ class _Packing(NamedTuple):
 class BlockCodec(NamedTuple):
     """A blockwise quantizer and the exchanges derived from it.
 
-    Every `term` argument holds the codec's settings, e.g. `Int8(block=256)`.
+    Every `config` argument holds the codec's settings, e.g. `Int8(block=256)`.
 
     Attributes:
-        round_trip: Maps `(term, vector, context)` to the decoded vector, preserving
+        round_trip: Maps `(config, vector, context)` to the decoded vector, preserving
             shape and dtype. The length is a multiple of the block size.
-        block_size: Maps `term` to the number of consecutive values encoded together.
+        block_size: Maps `config` to the number of consecutive values encoded together.
             By default, each value is encoded independently.
     """
 
     round_trip: Callable[[Any, Array, BlockContext], Array]
-    block_size: Callable[[Any], int] = lambda term: 1
+    block_size: Callable[[Any], int] = lambda config: 1
 
     def init(
-        self, term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
-    ) -> list[Residual]:
-        """Returns each member's zero residuals for an `all_reduce` of `leaves`."""
+        self, config: Term, leaves: Leaves, num_members: int, context: ExchangeContext
+    ) -> Residual:
+        """Returns a member's zero residuals for an `all_reduce` of `leaves`."""
         num_chunks = _count_chunks(num_members)
-        packing = self._plan_packing(term, leaves, context.paths, num_chunks)
-        if not getattr(term, "feedback", False) or not packing.spans:
-            return [Residual(None, None)] * num_members
+        packing = self._plan_packing(config, leaves, context.paths, num_chunks)
+        if not getattr(config, "feedback", False) or not packing.spans:
+            return Residual(None, None)
         worker = np.zeros_like(packing.pack(leaves))
         server = worker[: worker.size // num_chunks] if num_chunks > 1 else None
-        return [Residual(worker, server)] * num_members
+        return Residual(worker, server)
 
     def all_reduce(
         self,
-        term: Term,
+        config: Term,
         values: list[Leaves],
         states: list[Residual],
         context: ExchangeContext,
@@ -128,7 +128,7 @@ class BlockCodec(NamedTuple):
         vector. It averages that chunk, and quantizes it again to send it to the others.
 
         Args:
-            term: Codec settings.
+            config: Codec settings.
             values: Arrays to average, indexed `[member][leaf]`.
             states: Each member's residuals.
             context: Leaf paths and the inputs to the rounding noise.
@@ -138,14 +138,14 @@ class BlockCodec(NamedTuple):
         """
         num_members = len(values)
         num_chunks = _count_chunks(num_members)
-        packing = self._plan_packing(term, values[0], context.paths, num_chunks)
+        packing = self._plan_packing(config, values[0], context.paths, num_chunks)
         exact_mean = vectors.average_leaves(values)  # Used for the uncompressed leaves.
         if not packing.spans:
             return exact_mean, states
 
         # The servers' noise streams are numbered after those of the workers.
         samplers = [partial(_sample_noise, context, i) for i in range(2 * num_members)]
-        decoded, states = self._send(term, values, states, packing, samplers)
+        decoded, states = self._send(config, values, states, packing, samplers)
         mean = vectors.average_decoded(decoded)
         if num_chunks == 1:
             return packing.unpack(mean, exact_mean), states
@@ -154,14 +154,14 @@ class BlockCodec(NamedTuple):
         for rank, is_value in enumerate(np.split(packing.is_value, num_chunks)):
             block_context = BlockContext(samplers[num_members + rank], is_value)
             chunks[rank], residual = self._quantize(
-                term, chunks[rank], states[rank].server, block_context
+                config, chunks[rank], states[rank].server, block_context
             )
             states[rank] = states[rank]._replace(server=residual)
         return packing.unpack(np.concatenate(chunks), exact_mean), states
 
     def push(
         self,
-        term: Term,
+        config: Term,
         values: list[Leaves],
         states: list[Residual],
         context: ExchangeContext,
@@ -172,7 +172,7 @@ class BlockCodec(NamedTuple):
         """Quantizes each member's leaves once, without averaging them.
 
         Args:
-            term: Codec settings.
+            config: Codec settings.
             values: Arrays to send, indexed `[member][leaf]`.
             states: Each member's residuals, initially from `init` for a single member.
             context: Leaf paths and the inputs to the rounding noise.
@@ -183,24 +183,24 @@ class BlockCodec(NamedTuple):
         Returns:
             `values` as a receiver decodes them, and each member's new residuals.
         """
-        packing = self._plan_packing(term, values[0], context.paths, num_chunks=1)
+        packing = self._plan_packing(config, values[0], context.paths, num_chunks=1)
         if not packing.spans:
             return values, states
         sample = packing.sample_noise_by_leaf if seed_by_leaf else _sample_noise
         ranks = range(rank_offset, rank_offset + len(values))
         samplers = [partial(sample, context, rank) for rank in ranks]
-        decoded, states = self._send(term, values, states, packing, samplers)
+        decoded, states = self._send(config, values, states, packing, samplers)
         pairs = zip(decoded, values, strict=True)
         return [packing.unpack(vector, leaves) for vector, leaves in pairs], states
 
     def _plan_packing(
-        self, term: Term, leaves: Leaves, paths: Sequence[str], num_chunks: int
+        self, config: Term, leaves: Leaves, paths: Sequence[str], num_chunks: int
     ) -> _Packing:
         """Lays out the compressed leaves in `num_chunks` chunks of whole blocks."""
-        block_size = self.block_size(term)
+        block_size = self.block_size(config)
         spans = {}
         offset = 0
-        for index in find_compressed_leaves(term, leaves, paths):
+        for index in find_compressed_leaves(config, leaves, paths):
             spans[index] = slice(offset, offset + leaves[index].size)
             # Pad every leaf, so that no two leaves share a block and its scale.
             offset += _round_up(leaves[index].size, block_size)
@@ -211,7 +211,7 @@ class BlockCodec(NamedTuple):
 
     def _send(
         self,
-        term: Term,
+        config: Term,
         values: list[Leaves],
         states: list[Residual],
         packing: _Packing,
@@ -222,19 +222,19 @@ class BlockCodec(NamedTuple):
         for rank, (leaves, state) in enumerate(zip(values, states, strict=True)):
             context = BlockContext(samplers[rank], packing.is_value)
             vector = packing.pack(leaves)
-            decoded, residual = self._quantize(term, vector, state.worker, context)
+            decoded, residual = self._quantize(config, vector, state.worker, context)
             sent.append(decoded)
             new_states.append(state._replace(worker=residual))
         return sent, new_states
 
     def _quantize(
-        self, term: Term, vector: Array, residual: Array | None, context: BlockContext
+        self, config: Term, vector: Array, residual: Array | None, context: BlockContext
     ) -> tuple[Array, Array | None]:
         """Returns the decoded vector and the new residual (None without feedback)."""
         if residual is None:
-            return self.round_trip(term, vector, context), None
+            return self.round_trip(config, vector, context), None
         corrected = vector + residual
-        decoded = self.round_trip(term, corrected, context)
+        decoded = self.round_trip(config, corrected, context)
         return decoded, corrected - decoded
 
 

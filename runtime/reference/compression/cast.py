@@ -40,11 +40,11 @@ FORMATS = {
 }
 
 
-def round_trip(term: Cast, values: Array, context: BlockContext) -> Array:
+def round_trip(config: Cast, values: Array, context: BlockContext) -> Array:
     """Rounds values to the target format, preserving their shape and dtype.
 
     Args:
-        term: Codec settings. `term.to` is a key of `FORMATS`.
+        config: Codec settings. `config.to` is a key of `FORMATS`.
         values: Floating-point array of any shape.
         context: Unused, since rounding is deterministic.
 
@@ -53,7 +53,7 @@ def round_trip(term: Cast, values: Array, context: BlockContext) -> Array:
         >>> round_trip(Cast(to="fp8_e4m3"), values, BlockContext())
         array([  1.  ,   1.25, 448.  ])
     """
-    precision, min_exponent, max_value = FORMATS[term.to]
+    precision, min_exponent, max_value = FORMATS[config.to]
     clipped = np.clip(values, -max_value, max_value)
     clipped = np.where(np.isfinite(values), clipped, np.nan)
     # By definition, the codec rounds float64 inputs to float32 first.

@@ -47,18 +47,18 @@ class DenseMomentum(NamedTuple):
     momentum: Array  # u, shaped like the leaf and identical on all members.
 
 
-def init(term: Dgc, leaf: Array, context: LeafContext) -> DgcState:
+def init(config: Dgc, leaf: Array, context: LeafContext) -> DgcState:
     """Returns zero buffers for a compressed leaf."""
     return DgcState(np.zeros_like(leaf), np.zeros_like(leaf))
 
 
 def average_leaf(
-    term: Dgc, values: list[Array], states: list[DgcState], context: LeafContext
+    config: Dgc, values: list[Array], states: list[DgcState], context: LeafContext
 ) -> tuple[Array, list[DgcState]]:
     """Averages the members' sparsified momentum for one leaf.
 
     Args:
-        term: Codec settings, with any warm-up already resolved to a density.
+        config: Codec settings, with any warm-up already resolved to a density.
         values: Each member's gradient v_i, all of the same shape.
         states: Each member's buffers.
         context: Unused, since the codec is deterministic.
@@ -68,9 +68,9 @@ def average_leaf(
     """
     decoded, new_states = [], []
     for grad, state in zip(values, states, strict=True):
-        momentum = term.momentum * state.momentum + grad
+        momentum = config.momentum * state.momentum + grad
         residual = state.residual + momentum
-        is_sent = select_top_k(residual, term.density)
+        is_sent = select_top_k(residual, config.density)
         decoded.append(np.where(is_sent, residual, 0))
         # Clearing the momentum too is the paper's "momentum factor masking". It stops
         # stale momentum from pushing an entry that has just been applied.
@@ -79,14 +79,16 @@ def average_leaf(
     return average_decoded(decoded), new_states
 
 
-def init_dense(term: Dgc, leaf: Array) -> DenseMomentum:
+def init_dense(config: Dgc, leaf: Array) -> DenseMomentum:
     """Returns a zero buffer for a dense leaf."""
     return DenseMomentum(np.zeros_like(leaf))
 
 
 def update_dense(
-    term: Dgc, mean: Array, states: list[DenseMomentum]
+    config: Dgc, mean: Array, states: list[DenseMomentum]
 ) -> tuple[Array, list[DenseMomentum]]:
     """Applies momentum to a dense leaf's mean, returning u and the new buffers."""
-    states = [DenseMomentum(term.momentum * state.momentum + mean) for state in states]
+    states = [
+        DenseMomentum(config.momentum * state.momentum + mean) for state in states
+    ]
     return states[0].momentum, states

@@ -20,7 +20,6 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary import Gradiveq
-from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leafwise import LeafContext
 from diamond.runtime.reference.compression.orthonormal import gram_schmidt
 from diamond.runtime.reference.noise import Stream
@@ -35,17 +34,17 @@ class GradiveqState(NamedTuple):
     residual: Array | None  # Shaped like the leaf. None without error feedback.
 
 
-def init(term: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
+def init(config: Gradiveq, leaf: Array, context: LeafContext) -> GradiveqState:
     """Returns a random orthonormal basis with a zero center and a zero residual."""
-    seed = context.derive_init_seed(Stream.BASES)
-    samples = noise.sample_uniform(seed, counter=0, rank=0, size=term.slice * term.keep)
-    basis = gram_schmidt(2 * samples.astype(leaf.dtype).reshape(term.slice, -1) - 1)
-    residual = np.zeros_like(leaf) if term.feedback else None
-    return GradiveqState(basis, np.zeros(term.slice, leaf.dtype), residual)
+    size = config.slice * config.keep
+    samples = context.sample_initial(Stream.BASES, size, leaf.dtype)
+    basis = gram_schmidt(samples.reshape(config.slice, config.keep))
+    residual = np.zeros_like(leaf) if config.feedback else None
+    return GradiveqState(basis, np.zeros(config.slice, leaf.dtype), residual)
 
 
 def average_leaf(
-    term: Gradiveq,
+    config: Gradiveq,
     values: list[Array],
     states: list[GradiveqState],
     context: LeafContext,
@@ -53,7 +52,7 @@ def average_leaf(
     """Averages one leaf over the members, refitting the basis when that is due.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         values: Each member's gradient, all of the same shape.
         states: Each member's state.
         context: The leaf's seed, and the exchange counter that schedules refits.
@@ -63,12 +62,12 @@ def average_leaf(
     """
     inputs = add_residuals(values, [state.residual for state in states])
     basis, center = states[0].basis, states[0].center
-    if context.exchange.index % term.every == 0:
+    if context.exchange.index % config.every == 0:
         mean = average(inputs)
-        initial = init(term, mean, context)
+        initial = init(config, mean, context)
         # Power iteration cannot revive a zero column, so restart those columns.
         basis = np.where(basis.any(axis=0), basis, initial.basis)
-        basis, center = _fit_pca(_to_rows(mean, term.slice), basis)
+        basis, center = _fit_pca(_to_rows(mean, config.slice), basis)
         return mean, [GradiveqState(basis, center, initial.residual)] * len(values)
 
     def decode(coefficients: Array) -> Array:
@@ -76,10 +75,10 @@ def average_leaf(
         return rows.ravel()[: values[0].size].reshape(values[0].shape)
 
     # Each member's coefficients have shape [num_rows, keep].
-    codes = [(_to_rows(array, term.slice) - center) @ basis for array in inputs]
+    codes = [(_to_rows(array, config.slice) - center) @ basis for array in inputs]
     new_states = []
     for array, code in zip(inputs, codes, strict=True):
-        residual = array - decode(code) if term.feedback else None
+        residual = array - decode(code) if config.feedback else None
         new_states.append(GradiveqState(basis, center, residual))
     return decode(average(codes)), new_states
 

@@ -24,12 +24,12 @@ ONE_BIT_BLOCK = 1024  # Values per scale in `onebit`, which has no `block` argum
 
 
 def find_compressed_leaves(
-    term: Any, leaves: Leaves, paths: Sequence[str]
+    config: Any, leaves: Leaves, paths: Sequence[str]
 ) -> list[int]:
     """Returns the indices of the leaves that the codec compresses.
 
     Args:
-        term: Codec settings from the scheme, for any codec but `none`.
+        config: Codec settings from the scheme, for any codec but `none`.
         leaves: One replica's arrays. Only the shapes are used.
         paths: Slash-separated parameter path of each leaf.
 
@@ -40,20 +40,22 @@ def find_compressed_leaves(
         >>> find_compressed_leaves(Int8(exclude=("*/w",)), leaves, paths)
         [0]
     """
-    return [i for i, leaf in enumerate(leaves) if _is_compressed(term, leaf, paths[i])]
+    return [
+        i for i, leaf in enumerate(leaves) if _is_compressed(config, leaf, paths[i])
+    ]
 
 
-def _is_compressed(term: Any, leaf: Array, path: str) -> bool:
-    if any(fnmatchcase(path, pattern) for pattern in term.exclude):
+def _is_compressed(config: Any, leaf: Array, path: str) -> bool:
+    if any(fnmatchcase(path, pattern) for pattern in config.exclude):
         return False
     if leaf.ndim < 2:
-        return isinstance(term, VECTOR_CODECS)
-    if isinstance(term, PowerSgd):
+        return isinstance(config, VECTOR_CODECS)
+    if isinstance(config, PowerSgd):
         n, m = choose_matrix_shape(leaf.shape)
         # The factors have shapes [n, rank] and [m, rank].
-        return 2 * min(term.rank, n, m) * (n + m) < n * m
-    if isinstance(term, Sign | OneBit):
-        block = term.block if isinstance(term, Sign) else ONE_BIT_BLOCK
+        return 2 * min(config.rank, n, m) * (n + m) < n * m
+    if isinstance(config, Sign | OneBit):
+        block = config.block if isinstance(config, Sign) else ONE_BIT_BLOCK
         return leaf.size >= block
     return True
 

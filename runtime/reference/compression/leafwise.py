@@ -11,6 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from numpy.typing import DTypeLike
+
 from diamond.dsl.vocabulary import Term
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leaf_selection import find_compressed_leaves
@@ -39,51 +41,51 @@ class LeafContext:
         """Returns a seed specific to this leaf and this group of members."""
         return noise.fold_in(self.exchange.derive_seed(stream), self.leaf_index)
 
-    def derive_init_seed(self, stream: Stream) -> int:
-        """Returns a seed for this leaf's initial state, which all groups share."""
+    def sample_initial(self, stream: Stream, size: int, dtype: DTypeLike) -> Array:
+        """Samples `size` values in [-1, 1) for this leaf, the same in all groups."""
         seed = noise.derive_seed(stream, self.exchange.axis_name, self.exchange.seed)
-        return noise.fold_in(seed, self.leaf_index)
+        seed = noise.fold_in(seed, self.leaf_index)
+        samples = noise.sample_uniform(seed, counter=0, rank=0, size=size)
+        return 2 * samples.astype(dtype) - 1
 
 
 class LeafCodec(NamedTuple):
     """A codec defined by its action on a single leaf.
 
-    Every `term` argument holds the codec's settings, e.g. `TopK(density=0.01)`.
+    Every `config` argument holds the codec's settings, e.g. `TopK(density=0.01)`.
 
     Attributes:
-        init_leaf: Maps `(term, leaf, context)` to the initial state of a compressed
+        init_leaf: Maps `(config, leaf, context)` to the initial state of a compressed
             leaf. Only the shape and dtype of `leaf` may be used.
-        average_leaf: Maps `(term, values, states, context)` to the mean and the new
+        average_leaf: Maps `(config, values, states, context)` to the mean and the new
             states. `values` and `states` have one entry per member.
-        init_dense: Maps `(term, leaf)` to the initial state of a dense leaf.
-        update_dense: Maps `(term, mean, states)` to the post-processed mean of a dense
+        init_dense: Maps `(config, leaf)` to the initial state of a dense leaf.
+        update_dense: Maps `(config, mean, states)` to the adjusted mean of a dense
             leaf and the new states. Defaults to a no-op.
     """
 
     init_leaf: Callable[[Any, Array, LeafContext], LeafState]
     average_leaf: Callable[[Any, list[Array], list[LeafState], LeafContext], LeafResult]
-    init_dense: Callable[[Any, Array], LeafState] = lambda term, leaf: None
+    init_dense: Callable[[Any, Array], LeafState] = lambda config, leaf: None
     update_dense: Callable[[Any, Array, list[LeafState]], LeafResult] = (
-        lambda term, mean, states: (mean, states)
+        lambda config, mean, states: (mean, states)
     )
 
     def init(
-        self, term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
-    ) -> list[MemberState]:
-        """Returns identical initial states for members that send `leaves`."""
-        compressed_indices = find_compressed_leaves(term, leaves, context.paths)
-        state = []
-        for index, leaf in enumerate(leaves):
-            if index in compressed_indices:
-                state.append(self.init_leaf(term, leaf, LeafContext(context, index)))
-            else:
-                state.append(self.init_dense(term, leaf))
-        # States are never mutated, so the members can share one object.
-        return [tuple(state)] * num_members
+        self, config: Term, leaves: Leaves, num_members: int, context: ExchangeContext
+    ) -> MemberState:
+        """Returns the initial state of a member that sends `leaves`."""
+        compressed_indices = find_compressed_leaves(config, leaves, context.paths)
+        return tuple(
+            self.init_leaf(config, leaf, LeafContext(context, index))
+            if index in compressed_indices
+            else self.init_dense(config, leaf)
+            for index, leaf in enumerate(leaves)
+        )
 
     def all_reduce(
         self,
-        term: Term,
+        config: Term,
         values: list[Leaves],
         states: list[MemberState],
         context: ExchangeContext,
@@ -91,7 +93,7 @@ class LeafCodec(NamedTuple):
         """Averages every leaf over the members.
 
         Args:
-            term: Codec settings.
+            config: Codec settings.
             values: Arrays to average, indexed `[member][leaf]`.
             states: Codec states, indexed `[member][leaf]`.
             context: Leaf paths and the inputs to the random seeds.
@@ -99,18 +101,18 @@ class LeafCodec(NamedTuple):
         Returns:
             The mean of each leaf, which all members share, and the new states.
         """
-        compressed_indices = find_compressed_leaves(term, values[0], context.paths)
+        compressed_indices = find_compressed_leaves(config, values[0], context.paths)
         means, states_by_leaf = [], []
         for index in range(len(values[0])):
             arrays = [leaves[index] for leaves in values]
             leaf_states = [state[index] for state in states]
             if index in compressed_indices:
                 mean, leaf_states = self.average_leaf(
-                    term, arrays, leaf_states, LeafContext(context, index)
+                    config, arrays, leaf_states, LeafContext(context, index)
                 )
             else:
                 mean, leaf_states = self.update_dense(
-                    term, average(arrays), leaf_states
+                    config, average(arrays), leaf_states
                 )
             means.append(mean)
             states_by_leaf.append(leaf_states)

@@ -40,7 +40,7 @@ from diamond.runtime.reference.compression.leaf_selection import (
 from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.vectors import Array, Leaves
 
-_SIGN_CODEC = BlockCodec(sign.round_trip, block_size=lambda term: term.block)
+_SIGN_CODEC = BlockCodec(sign.round_trip, block_size=lambda config: config.block)
 
 
 class OneBitState(NamedTuple):
@@ -51,17 +51,17 @@ class OneBitState(NamedTuple):
 
 
 def init(
-    term: OneBit, leaves: Leaves, num_members: int, context: ExchangeContext
-) -> list[OneBitState]:
-    """Returns zero states for members with gradients shaped like `leaves`."""
-    indices = find_compressed_leaves(term, leaves, context.paths)
+    config: OneBit, leaves: Leaves, num_members: int, context: ExchangeContext
+) -> OneBitState:
+    """Returns a zero state for a member with gradients shaped like `leaves`."""
+    indices = find_compressed_leaves(config, leaves, context.paths)
     momentum = tuple(np.zeros_like(leaves[i]) for i in indices)
-    residuals = _SIGN_CODEC.init(_as_sign(term), leaves, num_members, context)
-    return [OneBitState(momentum, residual) for residual in residuals]
+    residual = _SIGN_CODEC.init(_as_sign(config), leaves, num_members, context)
+    return OneBitState(momentum, residual)
 
 
 def all_reduce(
-    term: OneBit,
+    config: OneBit,
     values: list[Leaves],
     states: list[OneBitState],
     context: ExchangeContext,
@@ -69,7 +69,7 @@ def all_reduce(
     """Computes the effective gradient that every member passes to Adam.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         values: Gradients, indexed `[member][leaf]`.
         states: Each member's state.
         context: Leaf paths, the exchange counter, and Adam's `b1`, which must be set.
@@ -79,9 +79,9 @@ def all_reduce(
     """
     b1 = context.b1
     assert b1 is not None
-    indices = find_compressed_leaves(term, values[0], context.paths)
+    indices = find_compressed_leaves(config, values[0], context.paths)
     momentum = dict(zip(indices, states[0].momentum, strict=True))
-    if context.index < term.start:
+    if context.index < config.start:
         means = vectors.average_leaves(values)
         new_momentum = tuple(b1 * m + (1 - b1) * means[i] for i, m in momentum.items())
         return means, [OneBitState(new_momentum, state.residual) for state in states]
@@ -93,7 +93,7 @@ def all_reduce(
             message[i] = _zero_inactive(b1 * m + (1 - b1) * message[i], m)
     residuals = [state.residual for state in states]
     means, residuals = _SIGN_CODEC.all_reduce(
-        _as_sign(term), messages, residuals, context
+        _as_sign(config), messages, residuals, context
     )
     new_momentum = tuple(_zero_inactive(means[i], m) for i, m in momentum.items())
     # Solve Adam's momentum update for the gradient.
@@ -108,6 +108,6 @@ def _zero_inactive(leaf: Array, momentum: Array) -> Array:
     return np.where(momentum == 0, 0 * leaf, leaf)
 
 
-def _as_sign(term: OneBit) -> Sign:
-    """Returns the `sign` settings that compress the same leaves as `term`."""
-    return Sign(block=ONE_BIT_BLOCK, feedback=True, exclude=term.exclude)
+def _as_sign(config: OneBit) -> Sign:
+    """Returns the `sign` settings that compress the same leaves as `config`."""
+    return Sign(block=ONE_BIT_BLOCK, feedback=True, exclude=config.exclude)

@@ -24,7 +24,6 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary import PowerSgd
-from diamond.runtime.reference import noise
 from diamond.runtime.reference.compression.leaf_selection import choose_matrix_shape
 from diamond.runtime.reference.compression.leafwise import LeafContext
 from diamond.runtime.reference.compression.orthonormal import gram_schmidt
@@ -39,18 +38,17 @@ class PowerSgdState(NamedTuple):
     residual: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
-def init(term: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
+def init(config: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
     """Returns a state with Q sampled uniformly from [-1, 1) and a zero residual."""
     num_rows, num_columns = choose_matrix_shape(leaf.shape)
-    rank = min(term.rank, num_rows, num_columns)
-    seed = context.derive_init_seed(Stream.FACTORS)
-    samples = noise.sample_uniform(seed, counter=0, rank=0, size=num_columns * rank)
-    q = 2 * samples.astype(leaf.dtype).reshape(num_columns, rank) - 1
-    return PowerSgdState(q, np.zeros_like(leaf) if term.feedback else None)
+    rank = min(config.rank, num_rows, num_columns)
+    samples = context.sample_initial(Stream.FACTORS, num_columns * rank, leaf.dtype)
+    q = samples.reshape(num_columns, rank)
+    return PowerSgdState(q, np.zeros_like(leaf) if config.feedback else None)
 
 
 def average_leaf(
-    term: PowerSgd,
+    config: PowerSgd,
     values: list[Array],
     states: list[PowerSgdState],
     context: LeafContext,
@@ -58,7 +56,7 @@ def average_leaf(
     """Computes a rank-r approximation of one leaf's mean over the members.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         values: v_i for each member, all of the same shape.
         states: Each member's state.
         context: Unused, since only `init` is random.
@@ -74,7 +72,7 @@ def average_leaf(
     # zero column of Q would stay zero forever.
     q = np.where(p.any(axis=0), average(local_qs), states[0].q)
     mean = (p @ q.T).reshape(shape)
-    if not term.feedback:
+    if not config.feedback:
         return mean, [PowerSgdState(q, None)] * len(values)
     # The paper subtracts the shared mean instead of the member's projection. The means
     # agree in exact arithmetic, but the paper's residuals drift apart without bound.

@@ -24,20 +24,20 @@ from diamond.runtime.reference.compression.blockwise import BlockContext
 from diamond.runtime.reference.vectors import Array
 
 
-def round_trip(term: Qsgd, values: Array, context: BlockContext) -> Array:
+def round_trip(config: Qsgd, values: Array, context: BlockContext) -> Array:
     """Quantizes and dequantizes a vector, preserving its shape and dtype.
 
     Args:
-        term: Codec settings.
-        values: Vector of shape `[num_buckets * term.bucket]`.
+        config: Codec settings.
+        values: Vector of shape `[num_buckets * config.bucket]`.
         context: Provides the uniform samples u.
 
     Example:
         >>> round_trip(Qsgd(bits=2, bucket=2), np.array([0.6, -0.8]), BlockContext())
         array([ 0., -0.])
     """
-    max_level = 2 ** (term.bits - 1) - 1
-    buckets = values.reshape(-1, term.bucket)
+    max_level = 2 ** (config.bits - 1) - 1
+    buckets = values.reshape(-1, config.bucket)
     samples = context.sample(values.size).astype(values.dtype).reshape(buckets.shape)
     norm = np.sqrt(np.sum(buckets * buckets, axis=1, keepdims=True))
     # The norm is transmitted as float32, whatever the training precision.

@@ -26,12 +26,15 @@ from diamond.runtime.reference.vectors import Array, add_residuals, average
 
 
 def average_leaf(
-    term: RandomK, values: list[Array], states: list[LeafResidual], context: LeafContext
+    config: RandomK,
+    values: list[Array],
+    states: list[LeafResidual],
+    context: LeafContext,
 ) -> tuple[Array, list[LeafResidual]]:
     """Averages a random subset of one leaf's entries over the members.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         values: v_i for each member, all of the same shape.
         states: Each member's residual.
         context: The leaf's seed and the exchange counter, which fix the indices.
@@ -40,10 +43,10 @@ def average_leaf(
         The mean, as a dense array shaped like the leaf, and the new residuals.
     """
     shape, size = values[0].shape, values[0].size
-    k = count_selected(term.density, size)
+    k = count_selected(config.density, size)
     is_sent = np.isin(np.arange(size), sample_indices(context, k, size)).reshape(shape)
     inputs = add_residuals(values, [state.residual for state in states])
-    if term.feedback:
+    if config.feedback:
         states = [LeafResidual(np.where(is_sent, 0, array)) for array in inputs]
     else:
         # Dividing by the selection probability makes the mean unbiased.

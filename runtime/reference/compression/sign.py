@@ -24,12 +24,12 @@ from diamond.runtime.reference.vectors import Array
 MAX_HALVINGS = 4  # Must match the summation order of the compiled codec.
 
 
-def round_trip(term: Sign, values: Array, context: BlockContext) -> Array:
+def round_trip(config: Sign, values: Array, context: BlockContext) -> Array:
     """Replaces each value by its sign times the mean magnitude of its block.
 
     Args:
-        term: Codec settings.
-        values: Vector of shape `[num_blocks * term.block]`.
+        config: Codec settings.
+        values: Vector of shape `[num_blocks * config.block]`.
         context: Marks the padding, which is left out of the mean and decodes to 0.
 
     Returns:
@@ -40,7 +40,7 @@ def round_trip(term: Sign, values: Array, context: BlockContext) -> Array:
         >>> round_trip(Sign(block=8), values, BlockContext())
         array([ 2., -2.,  2.,  2.,  2., -2.,  2.,  2.])
     """
-    blocks = values.reshape(-1, term.block)
+    blocks = values.reshape(-1, config.block)
     mask = np.ones_like(values, bool) if context.is_value is None else context.is_value
     mask = mask.reshape(blocks.shape)
     # A block can consist entirely of padding, hence the lower bound of 1.

@@ -1,7 +1,7 @@
 """Dispatches a scheme's `compression` clause to its NumPy reference codec.
 
 A codec compresses the arrays (leaves) that the model replicas along a mesh axis (the
-members) exchange. Its `term` is the dataclass of settings from the scheme, such as
+members) exchange. Its `config` is the dataclass of settings from the scheme, such as
 `Int8(block=256)`. Each codec has a row in one of three tables:
 
     BLOCK_CODECS  quantize the concatenated leaves block by block
@@ -57,7 +57,7 @@ MeanAndStates = tuple[Leaves, list[State]]
 class TreeCodec(NamedTuple):
     """A codec that directly implements this module's `init` and `all_reduce`."""
 
-    init: Callable[[Any, Leaves, int, ExchangeContext], list[State]]
+    init: Callable[[Any, Leaves, int, ExchangeContext], State]
     all_reduce: Callable[
         [Any, list[Leaves], list[State], ExchangeContext], MeanAndStates
     ]
@@ -65,10 +65,10 @@ class TreeCodec(NamedTuple):
 
 BLOCK_CODECS: dict[type[Term], BlockCodec] = {
     Cast: BlockCodec(cast.round_trip),
-    Int8: BlockCodec(absmax.round_trip, block_size=lambda term: term.block),
-    Int4: BlockCodec(absmax.round_trip, block_size=lambda term: term.block),
-    Qsgd: BlockCodec(qsgd.round_trip, block_size=lambda term: term.bucket),
-    Sign: BlockCodec(sign.round_trip, block_size=lambda term: term.block),
+    Int8: BlockCodec(absmax.round_trip, block_size=lambda config: config.block),
+    Int4: BlockCodec(absmax.round_trip, block_size=lambda config: config.block),
+    Qsgd: BlockCodec(qsgd.round_trip, block_size=lambda config: config.bucket),
+    Sign: BlockCodec(sign.round_trip, block_size=lambda config: config.block),
 }
 LEAF_CODECS: dict[type[Term], LeafCodec] = {
     Ternary: LeafCodec(ternary.init, ternary.average_leaf),
@@ -80,8 +80,8 @@ LEAF_CODECS: dict[type[Term], LeafCodec] = {
 }
 TREE_CODECS: dict[type[Term], TreeCodec] = {
     NoCompression: TreeCodec(
-        init=lambda term, leaves, num_members, context: [None] * num_members,
-        all_reduce=lambda term, values, states, _: (average_leaves(values), states),
+        init=lambda config, leaves, num_members, context: None,
+        all_reduce=lambda config, values, states, _: (average_leaves(values), states),
     ),
     OneBit: TreeCodec(onebit.init, onebit.all_reduce),
 }
@@ -98,26 +98,27 @@ check_implementations(
 
 
 def init(
-    term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
-) -> list[State]:
-    """Returns each member's initial codec state for `all_reduce`.
+    config: Term, leaves: Leaves, num_members: int, context: ExchangeContext
+) -> State:
+    """Returns the initial codec state. It is never mutated, so members can share it.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         leaves: Arrays with the shapes and dtype that one member will send.
-        num_members: Size of the group that exchanges.
+        num_members: Size of the group for `all_reduce`. Pass 1 for `push`, which has no
+            second quantization phase, just like a mean over a single member.
         context: Leaf paths and the inputs to the random seeds. `index` is ignored.
     """
-    return _CODECS[type(term)].init(term, leaves, num_members, context)
+    return _CODECS[type(config)].init(config, leaves, num_members, context)
 
 
 def all_reduce(
-    term: Term, values: list[Leaves], states: list[State], context: ExchangeContext
+    config: Term, values: list[Leaves], states: list[State], context: ExchangeContext
 ) -> MeanAndStates:
     """Simulates a compressed all-reduce.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         values: Arrays to average, indexed `[member][leaf]`.
         states: Each member's state, from `init` or the previous call.
         context: Leaf paths and the inputs to the random seeds.
@@ -132,19 +133,11 @@ def all_reduce(
         >>> all_reduce(NoCompression(), values, [None, None], context)
         ([array([2.])], [None, None])
     """
-    return _CODECS[type(term)].all_reduce(term, values, states, context)
-
-
-def init_push(
-    term: Term, leaves: Leaves, num_members: int, context: ExchangeContext
-) -> list[State]:
-    """Returns each member's initial state for `push`. See `init` for the arguments."""
-    # A push has no second quantization phase, just like a mean over a single member.
-    return init(term, leaves, 1, context) * num_members
+    return _CODECS[type(config)].all_reduce(config, values, states, context)
 
 
 def push(
-    term: Term,
+    config: Term,
     values: list[Leaves],
     states: list[State],
     context: ExchangeContext,
@@ -154,16 +147,16 @@ def push(
     """Simulates compressed point-to-point messages, to a server or a gossip neighbor.
 
     Args:
-        term: Settings of `none` or a block codec. Other codecs cannot push.
+        config: Settings of `none` or a block codec. Other codecs cannot push.
         values: Arrays to send, indexed `[member][leaf]`.
-        states: Each member's state, from `init_push` or the previous call.
+        states: Each member's state, from `init` or the previous call.
         context: Leaf paths and the inputs to the random seeds.
         seed_by_leaf: Whether to seed the rounding noise separately for each leaf.
 
     Returns:
         `values` as a receiver decodes them, and each member's new state.
     """
-    if isinstance(term, NoCompression):
+    if isinstance(config, NoCompression):
         return values, states
-    codec = BLOCK_CODECS[type(term)]
-    return codec.push(term, values, states, context, seed_by_leaf=seed_by_leaf)
+    codec = BLOCK_CODECS[type(config)]
+    return codec.push(config, values, states, context, seed_by_leaf=seed_by_leaf)

@@ -28,17 +28,17 @@ from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.vectors import Array, sum_in_order
 
 
-def init(term: Ternary, leaf: Array, context: LeafContext) -> None:
+def init(config: Ternary, leaf: Array, context: LeafContext) -> None:
     """Returns None, since the codec is stateless."""
 
 
 def average_leaf(
-    term: Ternary, values: list[Array], states: list[None], context: LeafContext
+    config: Ternary, values: list[Array], states: list[None], context: LeafContext
 ) -> tuple[Array, list[None]]:
     """Averages the members' ternarized values of one leaf.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         values: v_i for each member, all of the same shape.
         states: None for each member.
         context: The leaf's seed and the exchange counter, which fix the samples u.
@@ -47,7 +47,7 @@ def average_leaf(
         The mean, with the shape and dtype of the leaf, and `states` unchanged.
     """
     dtype = values[0].dtype
-    member_scales = [compute_scale(array, term.clip) for array in values]
+    member_scales = [compute_scale(array, config.clip) for array in values]
     # The scale is transmitted as float32, whatever the training precision.
     scale = np.max(np.stack(member_scales)).astype(np.float32).astype(dtype)
     if scale == 0:

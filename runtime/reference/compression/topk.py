@@ -33,18 +33,18 @@ class LeafResidual(NamedTuple):
     residual: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
-def init(term: TopK | RandomK, leaf: Array, context: LeafContext) -> LeafResidual:
-    """Returns a zero residual shaped like `leaf`, if `term` enables feedback."""
-    return LeafResidual(np.zeros_like(leaf) if term.feedback else None)
+def init(config: TopK | RandomK, leaf: Array, context: LeafContext) -> LeafResidual:
+    """Returns a zero residual shaped like `leaf`, if `config` enables feedback."""
+    return LeafResidual(np.zeros_like(leaf) if config.feedback else None)
 
 
 def average_leaf(
-    term: TopK, values: list[Array], states: list[LeafResidual], context: LeafContext
+    config: TopK, values: list[Array], states: list[LeafResidual], context: LeafContext
 ) -> tuple[Array, list[LeafResidual]]:
     """Averages the members' sparsified values of one leaf.
 
     Args:
-        term: Codec settings.
+        config: Codec settings.
         values: v_i for each member, all of the same shape.
         states: Each member's residual.
         context: Unused, since the codec is deterministic.
@@ -53,8 +53,8 @@ def average_leaf(
         The mean, as a dense array shaped like the leaf, and the new residuals.
     """
     inputs = add_residuals(values, [state.residual for state in states])
-    sent = [np.where(select_top_k(array, term.density), array, 0) for array in inputs]
-    if term.feedback:
+    sent = [np.where(select_top_k(array, config.density), array, 0) for array in inputs]
+    if config.feedback:
         pairs = zip(inputs, sent, strict=True)
         states = [LeafResidual(array - sparse) for array, sparse in pairs]
     return average_decoded(sent), states

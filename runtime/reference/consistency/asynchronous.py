@@ -24,8 +24,8 @@ References:
 
 from collections.abc import Sequence
 
-from diamond.runtime.reference import exchange
-from diamond.runtime.reference.consistency import delays, versions
+from diamond.runtime.reference.consistency import versions
+from diamond.runtime.reference.consistency.delays import sample_delays
 from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
@@ -37,8 +37,9 @@ def read_parameters(
 ) -> list[Vector]:
     """Returns each member's stale parameters x(t - d), given its x(t) in `params`."""
     histories = versions.get_histories(axis, state, params)
-    pairs = zip(histories, _sample_delays(axis, state.step), strict=True)
-    return [history[delay] for history, delay in pairs]
+    rule = axis.agreement_at(state.step).consistency
+    delays = sample_delays(rule.delays, rule.max_staleness, axis, state.step)
+    return [history[delay] for history, delay in zip(histories, delays, strict=True)]
 
 
 def exchange_gradients(
@@ -56,19 +57,11 @@ def exchange_gradients(
     """
     rule = axis.agreement_at(state.step).consistency
     if rule.compensation == "damped":
-        pairs = zip(grads, _sample_delays(axis, state.step), strict=True)
-        grads = [grad * (1 / max(delay, 1)) for grad, delay in pairs]
+        delays = sample_delays(rule.delays, rule.max_staleness, axis, state.step)
+        grads = [g * (1 / max(d, 1)) for g, d in zip(grads, delays, strict=True)]
     elif rule.compensation == "dc":
         # First-order Taylor correction, with g * g approximating the Hessian diagonal.
         params = state.flat_params
         triples = zip(grads, params, read_parameters(axis, state, params), strict=True)
         grads = [g + rule.strength * g * g * (x - stale_x) for g, x, stale_x in triples]
-    return exchange.average_over(axis, versions.push_version(axis, state), grads)
-
-
-def _sample_delays(axis: ReplicaAxis, step: int) -> list[int]:
-    """Returns each member's delay. Repeated calls for one step give the same delays."""
-    agreement = axis.agreement_at(step)
-    rule = agreement.consistency
-    age = agreement.age_at(step)
-    return delays.sample_delays(rule.delays, rule.max_staleness, axis, age)
+    return versions.exchange_gradients(axis, state, grads)

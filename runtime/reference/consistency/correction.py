@@ -40,17 +40,19 @@ def correct_gradients(
     axis: ReplicaAxis, state: ReferenceState, grads: list[Vector]
 ) -> list[Vector]:
     """Adds the proximal term to each member's flat gradient, if `axis` uses FedProx."""
-    term = axis.agreement_at(state.step).consistency.correction
-    if not isinstance(term, Proximal):
+    config = axis.agreement_at(state.step).consistency.correction
+    if not isinstance(config, Proximal):
         return grads
     triples = zip(grads, state.flat_params, state.rule_states(axis), strict=True)
-    return [grad + term.mu * (x - rule_state.anchor) for grad, x, rule_state in triples]
+    return [
+        grad + config.mu * (x - rule_state.anchor) for grad, x, rule_state in triples
+    ]
 
 
 def correct_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     """Subtracts h_i from each member's parameters, if `axis` uses SCAFFOLD."""
-    term = axis.agreement_at(state.step).consistency.correction
-    if not isinstance(term, Scaffold):
+    config = axis.agreement_at(state.step).consistency.correction
+    if not isinstance(config, Scaffold):
         return state
     pairs = zip(state.flat_params, state.rule_states(axis), strict=True)
     return state.with_flat_params([x - rule_state.drift for x, rule_state in pairs])

@@ -37,7 +37,9 @@ def compute_cdf(delays: Delays, bound: int) -> NDArray[np.float32]:
     return np.array(cdf, np.float32)
 
 
-def sample_delays(delays: Delays, bound: int, axis: ReplicaAxis, age: int) -> list[int]:
+def sample_delays(
+    delays: Delays, bound: int, axis: ReplicaAxis, step: int
+) -> list[int]:
     """Returns a deterministic pseudo-random delay for every member of the mesh.
 
     Args:
@@ -45,13 +47,16 @@ def sample_delays(delays: Delays, bound: int, axis: ReplicaAxis, age: int) -> li
         bound: Longer delays are clipped to this number of steps.
         axis: Replica axis of the rule. Members that differ only along axes inside it
             get the same delay.
-        age: Steps since the rule became active, used as the random counter.
+        step: Current step. Repeated calls for one step give the same delays.
     """
     cdf = compute_cdf(delays, bound)
+    age = axis.agreement_at(step).age_at(step)
     samples = []
     for member in range(axis.num_members):
         outer_rank = axis.get_outer_rank(member)
-        seed = noise.derive_seed(Stream.DELAYS, axis.name, delays.seed, outer_rank)
+        seed = noise.derive_seed(
+            Stream.REPLICA_DELAYS, axis.name, delays.seed, outer_rank
+        )
         [quantile] = noise.sample_uniform(seed, age, axis.get_rank(member), 1)
         # `cdf` has at most `bound` entries, so the index is already clipped.
         samples.append(int(np.searchsorted(cdf, quantile, side="right")))

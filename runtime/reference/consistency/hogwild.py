@@ -21,9 +21,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from diamond.runtime.reference import exchange, noise, vectors
+from diamond.runtime.reference import noise, vectors
 from diamond.runtime.reference.consistency import versions
-from diamond.runtime.reference.exchange import ExchangeResult
 from diamond.runtime.reference.noise import Stream
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
@@ -45,7 +44,9 @@ def read_parameters(
     stale_params = []
     for member, history in enumerate(versions.get_histories(axis, state, params)):
         rank, outer_rank = axis.get_rank(member), axis.get_outer_rank(member)
-        seed = noise.derive_seed(Stream.AGES, axis.name, axis.seed, outer_rank)
+        seed = noise.derive_seed(
+            Stream.COORDINATE_DELAYS, axis.name, axis.seed, outer_rank
+        )
         # Sample leaf by leaf, to get the same bits as the compiled program.
         samples = [
             noise.sample_uniform(
@@ -58,10 +59,3 @@ def read_parameters(
         # The stack has shape [T + 1, num_params]. Pick one row per column.
         stale_params.append(np.stack(history)[delays, np.arange(delays.size)])
     return stale_params
-
-
-def exchange_gradients(
-    axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
-) -> ExchangeResult:
-    """Averages the members' gradients over `axis` and adds x(t) to the history."""
-    return exchange.average_over(axis, versions.push_version(axis, state), grads)

@@ -119,7 +119,7 @@ def finish_exchange(
 
 def _is_exact_average(agreement: Agreement, step: int) -> bool:
     """Whether the exchange reduces to an uncompressed mean of the parameters."""
-    term, rule = agreement.centralization, agreement.consistency
+    centralization, rule = agreement.centralization, agreement.consistency
     is_average = rule.outer == Average() and rule.correction is None
-    is_mean = isinstance(term, AllReduce) and term.reduce == "mean"
+    is_mean = isinstance(centralization, AllReduce) and centralization.reduce == "mean"
     return is_average and is_mean and agreement.codec_at(step) == NoCompression()

@@ -56,9 +56,8 @@ def exchange_gradients(
     Returns:
         The gradient that each member applies, and the updated engine state.
     """
-    agreement = axis.agreement_at(state.step)
-    rule = agreement.consistency
-    waits = sample_delays(rule.delays, rule.bound, axis, agreement.age_at(state.step))
+    rule = axis.agreement_at(state.step).consistency
+    waits = sample_delays(rule.delays, rule.bound, axis, state.step)
     messages, backlogs = [], []
     for backlog, grad, wait in zip(state.rule_states(axis), grads, waits, strict=True):
         pending = backlog.pending + grad

@@ -21,12 +21,14 @@ References:
     decoupled SGD", arXiv 1906.12043, 2019.
 """
 
+import numpy as np
+
 from diamond.runtime.reference import exchange, vectors
 from diamond.runtime.reference.consistency.fragments import assign_fragments
 from diamond.runtime.reference.consistency.outer import apply_outer_step
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
-from diamond.runtime.reference.vectors import LeafIndices, Vector
+from diamond.runtime.reference.vectors import Vector
 
 
 def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
@@ -47,68 +49,51 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
     for fragment_index, leaf_indices in enumerate(fragments):
         if not leaf_indices:  # The model has fewer layers than fragments.
             continue
+        mask = vectors.mask_leaves(vectors.get_layout(state.params[0]), leaf_indices)
         # Send first, so that a fragment without a delay is merged in the same step.
         if agreement.is_due(state.step, fragment_index):
-            state = _send_fragment(axis, state, fragment_index, leaf_indices)
+            state = _send_fragment(axis, state, fragment_index, mask)
         if was_active and agreement.is_due(send_step, fragment_index):
-            state = _merge_fragment(axis, state, leaf_indices)
+            state = _merge_fragment(axis, state, mask)
     return state
 
 
 def _send_fragment(
-    axis: ReplicaAxis,
-    state: ReferenceState,
-    fragment_index: int,
-    leaf_indices: LeafIndices,
+    axis: ReplicaAxis, state: ReferenceState, fragment_index: int, mask: Vector
 ) -> ReferenceState:
-    """Averages a fragment's deltas and stores the mean, with any snapshot s_i."""
-    coords = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaf_indices)
+    """Averages the deltas under `mask` and stores the mean, with any snapshot s_i."""
     rule_states, params = state.rule_states(axis), state.flat_params
-    deltas = [(s.anchor - x)[coords] for s, x in zip(rule_states, params, strict=True)]
-    mean_deltas, state = exchange.average_over(
-        axis, state, deltas, fragment_index, leaf_indices
-    )
+    deltas = [old.anchor - x for old, x in zip(rule_states, params, strict=True)]
+    mean_deltas, state = exchange.average_over(axis, state, deltas, fragment_index)
     new_states = []
     for old, delta, x in zip(rule_states, mean_deltas, params, strict=True):
         # Without a delay, the buffer only exists until the merge in the same step.
-        pending = 0 * old.anchor if old.pending_mean is None else old.pending_mean
-        pending = _set_at(pending, coords, delta)
-        snapshot = old.snapshot
-        if snapshot is not None:
-            snapshot = _set_at(snapshot, coords, x[coords])
-        new_states.append(old._replace(pending_mean=pending, snapshot=snapshot))
+        if old.pending_mean is not None:
+            delta = np.where(mask, delta, old.pending_mean)
+        snapshot = None if old.snapshot is None else np.where(mask, x, old.snapshot)
+        new_states.append(old._replace(pending_mean=delta, snapshot=snapshot))
     return state.with_rule_states(axis, new_states)
 
 
 def _merge_fragment(
-    axis: ReplicaAxis, state: ReferenceState, leaf_indices: LeafIndices
+    axis: ReplicaAxis, state: ReferenceState, mask: Vector
 ) -> ReferenceState:
-    """Takes the outer step for a fragment and blends it into every member."""
+    """Takes the outer step under `mask` and blends it into every member."""
     rule = axis.agreement_at(state.step).consistency
-    coords = vectors.find_coordinates(vectors.get_layout(state.params[0]), leaf_indices)
     rule_states, params = list(state.rule_states(axis)), state.flat_params
     for member, (old, x) in enumerate(zip(rule_states, params, strict=True)):
-        anchor, momentum = old.anchor[coords], old.momentum[coords]
-        delta = old.pending_mean[coords]
         anchor, momentum = apply_outer_step(
-            rule.outer, axis.size, anchor, momentum, delta
+            rule.outer, axis.size, old.anchor, old.momentum, old.pending_mean
         )
         if old.snapshot is None:
-            merged = rule.merge * x[coords] + (1 - rule.merge) * anchor
+            merged = rule.merge * x + (1 - rule.merge) * anchor
         else:
             # Preserve the local progress made while the message was in flight.
-            merged = x[coords] + (1 - rule.merge) * (anchor - old.snapshot[coords])
-        params[member] = _set_at(x, coords, merged)
+            merged = x + (1 - rule.merge) * (anchor - old.snapshot)
+        params[member] = np.where(mask, merged, x)
         rule_states[member] = old._replace(
-            anchor=_set_at(old.anchor, coords, anchor),
-            momentum=_set_at(old.momentum, coords, momentum),
+            anchor=np.where(mask, anchor, old.anchor),
+            momentum=np.where(mask, momentum, old.momentum),
             pending_mean=old.pending_mean if rule.delay else None,
         )
     return state.with_rule_states(axis, rule_states).with_flat_params(params)
-
-
-def _set_at(vector: Vector, coords: Vector, values: Vector) -> Vector:
-    """Returns the NumPy equivalent of `vector.at[coords].set(values)`."""
-    result = vector.copy()
-    result[coords] = values
-    return result

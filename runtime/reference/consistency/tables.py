@@ -90,7 +90,7 @@ RULES: dict[type, Rule] = {
     Asynchronous: Rule(
         versions.init, asynchronous.read_parameters, asynchronous.exchange_gradients
     ),
-    Hogwild: Rule(versions.init, hogwild.read_parameters, hogwild.exchange_gradients),
+    Hogwild: Rule(versions.init, hogwild.read_parameters, versions.exchange_gradients),
     Local: Rule(
         local.init,
         exchange_parameters=local.exchange_parameters,

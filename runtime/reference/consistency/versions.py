@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from diamond.dsl.vocabulary import Asynchronous, Hogwild
+from diamond.runtime.reference.exchange import ExchangeResult, average_over
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Vector
@@ -40,11 +41,10 @@ def get_histories(
     return [(x, *versions.past) for x, versions in pairs]
 
 
-def push_version(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
-    """Records every member's x(t) and drops its oldest version.
-
-    Must be called once per step, before the optimizer overwrites x(t).
-    """
+def exchange_gradients(
+    axis: ReplicaAxis, state: ReferenceState, grads: Sequence[Vector]
+) -> ExchangeResult:
+    """Averages the gradients, and records x(t) before the optimizer overwrites it."""
     histories = get_histories(axis, state, state.flat_params)
     versions = [Versions(history[:-1]) for history in histories]
-    return state.with_rule_states(axis, versions)
+    return average_over(axis, state.with_rule_states(axis, versions), grads)

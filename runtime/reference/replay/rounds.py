@@ -13,6 +13,7 @@ late, fail or join, so the result of a run depends on the round coordinator's de
 The log format calls ranks "places" and the ids of batch shards "lots".
 """
 
+import functools
 import operator
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -57,8 +58,8 @@ class RoundsReplay:
     def __init__(self, scheme: Scheme, task: Task, read_shard: Callable[[int], Batch]):
         self._scheme, self._task, self._read_shard = scheme, task, read_shard
         self._all_ranks = tuple(range(scheme.mesh[0].size))
-        self._engines: dict[Ranks, ReferenceEngine] = {}
-        self._initial_states: dict[Ranks, list[ReferenceState]] = {}
+        self._get_engine = functools.cache(self._make_engine)
+        self._get_initial = functools.cache(self._init_ranks)
         # The next three are keyed by rank. A rank's state covers all of its replicas
         # along inner axes. Shard ids and losses belong to the current round.
         self._states: dict[int, ReferenceState] = {}
@@ -71,13 +72,15 @@ class RoundsReplay:
         for event in events:
             match event["event"]:
                 case "begun":
-                    self._states = dict(enumerate(self._init_ranks(self._all_ranks)))
+                    self._states = dict(enumerate(self._get_initial(self._all_ranks)))
                 case "dealt":
                     self._begin_round(event)
                 case "exchanged":
                     self._exchange(tuple(event["places"]), event["clock"])
                 case "met":
-                    self._end_round(event)
+                    on_time = [r for r in event["places"] if r not in event["late"]]
+                    trees = _join_ranks([self._states[r] for r in on_time]).params
+                    self.params = jax.tree.map(lambda *xs: average(xs), *trees)
                     yield [self._losses[rank] for rank in event["places"]]
 
     def _begin_round(self, event: Event) -> None:
@@ -85,7 +88,7 @@ class RoundsReplay:
         ranks = event["places"]
         states = self._states
         donor = states[event["giver"]]
-        initial = self._init_ranks(self._all_ranks)[0]
+        initial = self._get_initial(self._all_ranks)[0]
         for rank, shard_ids in zip(ranks, event["lots"], strict=True):
             state = states[rank]
             if rank in event["takers"]:
@@ -116,18 +119,13 @@ class RoundsReplay:
             self._step(group, active_ranks=group)
             return
         # Residual shapes depend on the group size, so convert them there and back.
-        reduced, full = self._init_ranks(group)[0], self._init_ranks(self._all_ranks)[0]
+        reduced = self._get_initial(group)[0]
+        full = self._get_initial(self._all_ranks)[0]
         for rank in group:
             states[rank] = _fold_residuals(states[rank], reduced, rank, len(group))
         self._step(group, active_ranks=group)
         for i, rank in enumerate(group):
             states[rank] = _fold_residuals(states[rank], full, i, len(group))
-
-    def _end_round(self, event: Event) -> None:
-        on_time = [self._states[r] for r in event["places"] if r not in event["late"]]
-        self.params = jax.tree.map(
-            lambda *xs: average(xs), *_join_ranks(on_time).params
-        )
 
     def _step(self, group: Ranks, active_ranks: Sequence[int]) -> None:
         """Takes one step and records each active rank's new state and loss.
@@ -157,24 +155,18 @@ class RoundsReplay:
                 self._losses[rank].append(float(np.mean(metrics["loss"][i])))
                 del self._pending_shards[rank][0]
 
-    def _get_engine(self, group: Ranks) -> ReferenceEngine:
-        """Returns the cached engine for a mesh of just `group`."""
-        if group not in self._engines:
-            task = self._task
-            if task.site_examples:  # Empty unless data is partitioned.
-                examples = tuple(task.site_examples[rank] for rank in group)
-                task = task._replace(site_examples=examples)
-            scheme = resize_members(self._scheme, len(group))
-            self._engines[group] = ReferenceEngine(scheme, task)
-        return self._engines[group]
+    def _make_engine(self, group: Ranks) -> ReferenceEngine:
+        """Returns an engine for a mesh of just `group`."""
+        task = self._task
+        if task.site_examples:  # Empty unless data is partitioned.
+            examples = tuple(task.site_examples[rank] for rank in group)
+            task = task._replace(site_examples=examples)
+        return ReferenceEngine(resize_members(self._scheme, len(group)), task)
 
     def _init_ranks(self, group: Ranks) -> list[ReferenceState]:
         """Returns each rank's initial state in a mesh of just `group`."""
-        if group not in self._initial_states:
-            key = jax.random.key(self._scheme.train.seed)
-            state = self._get_engine(group).init(key)
-            self._initial_states[group] = _split_ranks(state, len(group))
-        return self._initial_states[group]
+        state = self._get_engine(group).init(jax.random.key(self._scheme.train.seed))
+        return _split_ranks(state, len(group))
 
 
 def _map_members(fn: Callable[..., Any], *states: ReferenceState) -> ReferenceState:

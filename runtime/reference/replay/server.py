@@ -123,17 +123,14 @@ class ServerReplay:
 
     def _check_staleness(self, event: Event, num_pushes: dict[int, int]) -> None:
         """Raises ValueError if a push exceeds the rule's `bound` or `max_staleness`."""
-        if isinstance(self._rule, StaleSynchronous):
+        staleness = (self._version - min(event["versions"])) // self._updates_per_step
+        limit = 0
+        if isinstance(self._rule, Asynchronous | Hogwild):
+            limit = self._rule.max_staleness
+        elif isinstance(self._rule, StaleSynchronous):
             # `stale_synchronous` limits a worker's lead over the slowest worker.
             staleness = num_pushes[event["place"]] - min(num_pushes.values())
             limit = self._rule.bound
-        else:
-            missed_updates = self._version - min(event["versions"])
-            staleness = missed_updates // self._updates_per_step
-            rule = self._rule
-            limit = (
-                rule.max_staleness if isinstance(rule, Asynchronous | Hogwild) else 0
-            )
         if staleness > limit:
             raise ValueError(
                 f"update {self._version} is {staleness} steps stale (limit: {limit})"
@@ -143,16 +140,25 @@ class ServerReplay:
         """Recomputes a logged push and updates the worker's residual."""
         shard_id = event["lot"]
         pulls = [self._history[version] for version in event["versions"]]
-        pulled = _assemble_params(pulls)
+        # The leaves that the worker read are spread over its pulls round-robin.
+        by_leaf = zip(*(jax.tree.leaves(pull.params[0]) for pull in pulls), strict=True)
+        pulled = join_leaves([leaf[i % len(pulls)] for i, leaf in enumerate(by_leaf)])
         batch = self._read_shard(shard_id)
         if pulls[0].variables:
             batch = add_example_indices(batch, shard_id % self._num_shards)
         params = [pulled] * self._engine.num_members
         losses, grads, state = self._engine.compute_gradients(pulls[0], params, batch)
         grad = self._compress(average(grads), event["member"], shard_id)
-        grad = self._compensate_staleness(grad, pulled, event["versions"][0])
-        term = self._replicas.centralization
-        if isinstance(term, AllReduce) and term.weights == "examples":
+        # The server compensates for staleness and weights by the worker's data size.
+        match self._rule:
+            case Asynchronous(compensation="damped"):
+                missed_updates = self._version - event["versions"][0]
+                grad = grad / max(missed_updates / self._updates_per_step, 1)
+            case Asynchronous(compensation="dc", strength=strength):
+                # DC-ASGD: a Taylor step, with grad * grad in place of the Hessian.
+                grad = grad + strength * grad * grad * (flatten(self.params) - pulled)
+        config = self._replicas.centralization
+        if isinstance(config, AllReduce) and config.weights == "examples":
             examples = self._engine.task.site_examples
             grad = grad * (self._num_workers * examples[event["place"]] / sum(examples))
         return _Push(float(np.mean(losses)), grad, pulls[0].variables, state.variables)
@@ -167,24 +173,11 @@ class ServerReplay:
             self._replicas.axis, layout.paths, shard_id, seed=self._seed
         )
         if worker not in self._residuals:
-            self._residuals[worker] = compression.init_push(codec, leaves, 1, context)
+            self._residuals[worker] = [compression.init(codec, leaves, 1, context)]
         [decoded], self._residuals[worker] = compression.push(
             codec, [leaves], self._residuals[worker], context
         )
         return join_leaves(decoded)
-
-    def _compensate_staleness(
-        self, grad: Vector, pulled: Vector, pulled_version: int
-    ) -> Vector:
-        """Corrects a gradient that was computed at the older parameters `pulled`."""
-        match self._rule:
-            case Asynchronous(compensation="damped"):
-                staleness = (self._version - pulled_version) / self._updates_per_step
-                grad = grad / max(staleness, 1)
-            case Asynchronous(compensation="dc", strength=strength):
-                # DC-ASGD: a Taylor step, with grad * grad in place of the Hessian.
-                grad = grad + strength * grad * grad * (flatten(self.params) - pulled)
-        return grad
 
     def _apply_pushes(self, pushes: Sequence[_Push]) -> ReferenceState:
         """Returns the server's next version, given the pushes of one update."""
@@ -213,10 +206,3 @@ class ServerReplay:
             update_variable, old.variables, pushes[0].old_variables, *new_variables
         )
         return state._replace(variables=variables)
-
-
-def _assemble_params(pulls: Sequence[ReferenceState]) -> Vector:
-    """Returns the parameters that a worker read, given the version of each pull."""
-    # The leaves are spread over the pulls round-robin.
-    by_pull = [jax.tree.leaves(state.params[0]) for state in pulls]
-    return join_leaves([by_pull[i % len(pulls)][i] for i in range(len(by_pull[0]))])

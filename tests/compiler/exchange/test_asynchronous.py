@@ -57,7 +57,7 @@ def test_gradients_are_taken_at_old_parameters(compensation, size) -> None:
 def test_coordinates_differ_in_age_under_hogwild(size) -> None:
     found = trained(lambda wire: hogwild(max_staleness=2, wire=wire), size=size)
     xs, seen = [START] * 3, set()
-    seeds = [seed_of(Stream.AGES, leaf) for leaf in range(2)]
+    seeds = [seed_of(Stream.COORDINATE_DELAYS, leaf) for leaf in range(2)]
     for step, copies in enumerate(found.x):
         means = []
         for i in range(size):

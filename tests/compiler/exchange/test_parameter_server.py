@@ -177,7 +177,7 @@ def test_backup_is_the_mean_of_the_timely(backup) -> None:
     found = _served(ParameterServer(backup=backup), NONE, rounds)
     choose = jax.jit(sample_late_members, static_argnums=(1, 2, 3))
     for count, (values, made) in enumerate(zip(rounds, found, strict=True)):
-        seed = seed_of(Stream.LATENESS)
+        seed = seed_of(Stream.STRAGGLERS)
         key = [mixed(mixed(seed) + count & WORD) + member for member in range(4)]
         law = [mixed(mixed(each & WORD)) for each in key]
         timely = np.argsort(law)[: 4 - backup]

@@ -53,7 +53,7 @@ def test_a_delay_is_a_function_of_seed_axis_step_and_member() -> None:
         size=4,
         steps=9,
     )
-    seed = seed_of(Stream.DELAYS, seed=7)
+    seed = seed_of(Stream.REPLICA_DELAYS, seed=7)
     for step in range(9):
         for member in range(4):
             u = float(uniform(make_key(seed, step, member), 1)[0])

@@ -28,7 +28,7 @@ class Exchange:
     def __init__(self, term, like, num, axis="site", paths=None, decay=None):
         self.term, self.num, self.count = term, num, 0
         self.meeting = ExchangeContext(axis, paths or paths_of(like), 0, decay)
-        self.states = compression.init(term, like, num, self.meeting)
+        self.states = [compression.init(term, like, num, self.meeting)] * num
 
     def __call__(self, values):
         meeting = dataclasses.replace(self.meeting, index=self.count)

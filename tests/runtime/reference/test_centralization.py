@@ -78,7 +78,7 @@ def test_those_who_are_late_are_not_waited_for(backup):
     bowls = Parabola(On(4, who=ParameterServer(backup=backup)), lr=1.0)
     seen, last = bowls.steps(targets, 24), set()
     for count, at in enumerate(seen):
-        seed = noise.derive_seed(noise.Stream.LATENESS, "axis0")
+        seed = noise.derive_seed(noise.Stream.STRAGGLERS, "axis0")
         lots = [int(noise.sample_bits(seed, count, i, 1)[0]) for i in range(4)]
         late = sorted(np.argsort(lots)[4 - backup :])
         assert at == pytest.approx([np.delete(targets, late).mean()] * 4)

@@ -131,7 +131,7 @@ def test_without_feedback_nothing_is_remembered():
 def test_a_push_is_decoded_as_it_was_sent_and_owes_the_rest(num):
     term, values = Sign(block=8), members(num, (3,), (4, 4))
     meeting = ExchangeContext("site", ("b", "w"), 0)
-    states = compression.init_push(term, values[0], num, meeting)
+    states = [compression.init(term, values[0], 1, meeting)] * num
     pushed, states = compression.push(term, values, states, meeting)
     for (b, w), (b0, w0), state in zip(pushed, values, states, strict=True):
         assert (b == b0).all()  # one dim: dense
@@ -146,12 +146,12 @@ def test_a_push_of_qsgd_draws_by_member_and_count():
     results = []
     for count in range(2):
         meeting = ExchangeContext("site", ("w",), count)
-        states = compression.init_push(term, values[0], 2, meeting)
+        states = [compression.init(term, values[0], 1, meeting)] * 2
         results += compression.push(term, values, states, meeting)[0]
     assert len({leaf.tobytes() for (leaf,) in results}) == 4
 
 
 def test_a_push_without_a_codec_is_the_values():
     values, meeting = members(2, (3,)), ExchangeContext("site", ("w",), 0)
-    states = compression.init_push(NoCompression(), values[0], 2, meeting)
+    states = [compression.init(NoCompression(), values[0], 1, meeting)] * 2
     assert compression.push(NoCompression(), values, states, meeting)[0] is values

@@ -12,7 +12,7 @@ from diamond.dsl.vocabulary import (
     NoCompression,
     Qsgd,
 )
-from diamond.runtime.reference.centralization import gossip
+from diamond.runtime.reference.centralization import topologies
 from tests.runtime.reference.runs import (
     ADAM,
     ByHand,
@@ -128,7 +128,7 @@ def test_push_sum_reaches_the_mean_on_a_chain(codec):
 def test_mixing_with_such_weights_alone_does_not():
     x = [[np.array([v])] for v in (4.0, 0.0, 1.0, 7.0, -2.0)]
     for number in range(120):
-        x = gossip.mix_members(Gossip("chain"), NoCompression(), x, x, number)
+        x = topologies.mix_members(Gossip("chain"), NoCompression(), x, x, number)
     ends = [float(leaf[0]) for (leaf,) in x]
     assert sum(ends) == pytest.approx(10)
     assert ends == pytest.approx([10 * d / 13 for d in (2, 3, 3, 3, 2)], abs=1e-6)

@@ -112,6 +112,6 @@ def test_drawn_delays_are_a_loop():
 
 def _delay(age, place):
     """Delays 0 to 4 are equally likely, and at most 2."""
-    seed = noise.derive_seed(noise.Stream.DELAYS, "axis0", seed=3)
+    seed = noise.derive_seed(noise.Stream.REPLICA_DELAYS, "axis0", seed=3)
     u = noise.sample_uniform(seed, age, place, 1)[0]
     return min(2, int(u * 5))

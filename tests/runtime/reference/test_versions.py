@@ -27,7 +27,7 @@ from tests.runtime.reference.runs import (
     then,
 )
 
-SEED = noise.derive_seed(noise.Stream.AGES, "axis0")
+SEED = noise.derive_seed(noise.Stream.COORDINATE_DELAYS, "axis0")
 
 pytestmark = pytest.mark.usefixtures("x64")
 
@@ -93,7 +93,7 @@ def test_drawn_delays_are_a_loop():
 
 
 def _delay(age, place):
-    seed = noise.derive_seed(noise.Stream.DELAYS, "axis0", seed=5)
+    seed = noise.derive_seed(noise.Stream.REPLICA_DELAYS, "axis0", seed=5)
     u = noise.sample_uniform(seed, age, place, 1)[0]
     return sum(u >= threshold for threshold in (0.5, 0.75, 0.875))
 
