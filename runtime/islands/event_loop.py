@@ -84,17 +84,16 @@ def run_event_loop(
                 pool.raise_if_fatal(member, ChildExitError(reason, code))
             case member, Message({"kind": kind, **fields}) if kind in STATUS_KINDS:
                 log_event(kind, member=member, **fields)
-            case member, message:
+            case member, Message() as message:
                 pool.mark_ready(member)
                 dispatch(message.kind, member, message)
+            case member, str(reason):
+                pool.replace_member(member, reason)
+                log_event("gone", member=member, reason=reason)
+                dispatch(LOST, member)
         if transport.now() >= coordinator.deadline:
             dispatch(TICK)
         pool.record_step(coordinator.step)
-
-        for member, reason in transport.pop_lost().items():
-            pool.replace_member(member, reason)
-            log_event("gone", member=member, reason=reason)
-            dispatch(LOST, member)
 
 
 class _MemberPool:

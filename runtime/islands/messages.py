@@ -10,7 +10,6 @@ any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4.
 
 import json
 import socket
-import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -25,7 +24,7 @@ Array = np.ndarray[Any, Any]
 READY = "sit"
 
 MAX_HEADER_BYTES = 16 * 2**20
-_LENGTH = struct.Struct("!I")
+_LENGTH_DTYPE = ">u4"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +58,8 @@ def encode_message(message: Message) -> list[memoryview]:
     arrays = [np.asarray(array, order="C") for array in message.arrays]
     layouts = [[array.dtype.name, array.shape] for array in arrays]
     header = json.dumps([message.header, layouts]).encode()
-    return [memoryview(_LENGTH.pack(len(header)) + header), *map(_view_bytes, arrays)]
+    length = np.array(len(header), _LENGTH_DTYPE).tobytes()
+    return [memoryview(length + header), *map(_view_bytes, arrays)]
 
 
 def receive_message(
@@ -75,35 +75,28 @@ def receive_message(
         ConnectionError: If the peer has closed the connection or sent malformed data.
     """
 
-    def read_into(buffer: memoryview) -> None:
+    def read_array(dtype_name: str, shape: Sequence[int]) -> Array:
+        array = np.empty(shape, getattr(ml_dtypes, dtype_name, dtype_name))
+        # NumPy raises TypeError for a byte view of an object array, so a peer cannot
+        # inject pointers.
+        buffer = _view_bytes(array)
         while buffer:
             wait_for_bytes()
             num_bytes = connection.recv_into(buffer)
             if not num_bytes:
                 raise ConnectionError("connection closed by peer")
             buffer = buffer[num_bytes:]
+        return array
 
-    def read_bytes(num_bytes: int) -> bytearray:
-        buffer = bytearray(num_bytes)
-        read_into(memoryview(buffer))
-        return buffer
-
-    [header_bytes] = _LENGTH.unpack(read_bytes(_LENGTH.size))
+    header_bytes = int(read_array(_LENGTH_DTYPE, ()))
     # Reject a corrupt length before allocating a buffer for it.
     if header_bytes > MAX_HEADER_BYTES:
         raise ConnectionError("malformed message")
-    arrays = []
     try:
-        header, layouts = json.loads(read_bytes(header_bytes))
-        for dtype_name, shape in layouts:
-            array = np.empty(shape, getattr(ml_dtypes, dtype_name, dtype_name))
-            # NumPy raises TypeError for a byte view of an object array, so a peer
-            # cannot inject pointers.
-            read_into(_view_bytes(array))
-            arrays.append(array)
+        header, layouts = json.loads(read_array("uint8", [header_bytes]).tobytes())
+        return Message(header, [read_array(dtype, shape) for dtype, shape in layouts])
     except (ValueError, TypeError) as error:
         raise ConnectionError("malformed message") from error
-    return Message(header, arrays)
 
 
 def _view_bytes(array: Array) -> memoryview:

@@ -109,13 +109,11 @@ def replay_compiled(
             find_start=lambda: (0, 0),
             log_event=lambda event, **fields: None,
         )
-        # With a seed only one thread runs at a time, so members can share devices.
+        # Only one thread runs at a time, so members can share devices.
         with ThreadTransport(lambda _, link: train(rerun, link), seed=0) as transport:
             _feed_inputs(coordinator, transport, _filter_events(events, "heard"))
-        saved, replayed = (
-            _load_final_checkpoint(job, events),
-            _load_final_checkpoint(rerun, events),
-        )
+        saved = _load_final_checkpoint(job, events)
+        replayed = _load_final_checkpoint(rerun, events)
     return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
 
 
@@ -128,13 +126,14 @@ def _feed_inputs(
     buffered: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
 
     def wait_for_message(member: int, kind: str) -> Message:
-        deadline = transport.now() + MESSAGE_TIMEOUT_SECONDS
         while not buffered[member, kind]:
-            if received := transport.receive(MESSAGE_TIMEOUT_SECONDS):
-                sender, message = received
-                buffered[sender, message.kind].append(message)
-            elif transport.now() > deadline:
-                raise RunError(f"timed out waiting for `{kind}` from member {member}")
+            match transport.receive(MESSAGE_TIMEOUT_SECONDS):
+                case sender, Message() as message:
+                    buffered[sender, message.kind].append(message)
+                case None:
+                    raise RunError(
+                        f"timed out waiting for `{kind}` from member {member}"
+                    )
         return buffered[member, kind].popleft()
 
     started: set[int] = set()

@@ -37,7 +37,7 @@ def wait_until(find):
 
 def hear(transport):
     heard = transport.receive(TIMEOUT)
-    assert heard, transport.pop_lost()
+    assert heard and isinstance(heard[1], Message), heard
     return heard
 
 
@@ -61,8 +61,11 @@ def wait_for_loss(transport):
     heard = []
 
     def find_loss():
-        heard.extend(filter(None, [transport.receive(0.1)]))
-        return transport.pop_lost()
+        match transport.receive(0.1):
+            case member, str(reason):
+                return {member: reason}
+            case member, message:
+                heard.append((member, message))
 
     return wait_until(find_loss), heard
 

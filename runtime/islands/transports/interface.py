@@ -16,9 +16,10 @@ from typing import NamedTuple, Protocol, Self
 from diamond.runtime.islands.messages import Message
 
 LossReason = str  # a phrase to follow "member N", such as "was killed by SIGKILL"
-# Messages and losses share one queue, so that a loss cannot overtake the member's last
-# messages. Each comes with the member's id.
-Inbox = queue.Queue[tuple[int, Message | LossReason]]
+# Messages and losses take the same path, so that a loss cannot overtake the member's
+# last messages. Each comes with the member's id.
+Delivery = tuple[int, Message | LossReason]
+Inbox = queue.Queue[Delivery]
 
 
 class Link(Protocol):
@@ -71,11 +72,8 @@ class Transport(Protocol):
     def send(self, member: int, message: Message) -> None:
         """Queues a message for `member`, or drops it if the member is lost."""
 
-    def receive(self, timeout: float) -> tuple[int, Message] | None:
-        """Returns the next `(sender, message)`, or None on a timeout or a loss."""
-
-    def pop_lost(self) -> dict[int, LossReason]:
-        """Returns the members lost since the last call, each with a readable reason.
+    def receive(self, timeout: float) -> Delivery | None:
+        """Returns the next message or loss of any member, or None on a timeout.
 
         A member that exits is reported only after all its messages have been received.
         No message from a member is delivered after its loss has been reported.
@@ -108,7 +106,6 @@ class ListenerTransport:
     def __init__(self) -> None:
         self._listeners: dict[int, Listener] = {}
         self._inbox: Inbox = queue.Queue()
-        self._lost: dict[int, LossReason] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -127,22 +124,15 @@ class ListenerTransport:
         if listener := self._listeners.get(member):
             listener.send(message)
 
-    def receive(self, timeout: float) -> tuple[int, Message] | None:
-        """Returns the next `(sender, message)`, or None on a timeout or a loss."""
+    def receive(self, timeout: float) -> Delivery | None:
+        """Returns the next message or loss of any member, or None on a timeout."""
         try:
             member, content = self._inbox.get(timeout=max(timeout, 0.0))
         except queue.Empty:
             return None
-        if isinstance(content, Message):
-            return member, content
-        self._lost[member] = content
-        del self._listeners[member]
-        return None
-
-    def pop_lost(self) -> dict[int, LossReason]:
-        """Returns the losses that `receive` has seen since the last call."""
-        lost, self._lost = self._lost, {}
-        return lost
+        if isinstance(content, LossReason):
+            del self._listeners[member]
+        return member, content
 
     def now(self) -> float:
         """Returns the monotonic time in seconds."""

@@ -110,13 +110,13 @@ class _ActorListener(threading.Thread):
             )
         self._note(f"member {self._member} is starting on {node}")
         while True:
-            received = self._fetch_result(self._actor.receive.remote(), self._timeout)
-            if isinstance(received, LossReason):
-                return received
-            if received is not None:
-                # Copy, because Ray's arrays are read-only and pin its object store.
-                arrays = [np.array(array) for array in received.arrays]
-                self._inbox.put((self._member, Message(received.header, arrays)))
+            match self._fetch_result(self._actor.receive.remote(), self._timeout):
+                case _, str(loss_reason):
+                    return loss_reason
+                case member, Message(header, arrays):
+                    # Copy, because Ray's arrays are read-only and pin its object store.
+                    copies = [np.array(array) for array in arrays]
+                    self._inbox.put((member, Message(header, copies)))
 
     def _schedule_actor(self) -> str:
         """Waits until Ray has scheduled the actor, and returns the node's name."""
@@ -220,8 +220,7 @@ class RayTransport(ListenerTransport):
         spec.shared_files.update(
             {path: path.read_bytes() for path in self._shared_paths}
         )
-        ports_note = self._exit_stack.enter_context(connect_to_ray(self._address))
-        self._note(ports_note)
+        self._exit_stack.enter_context(connect_to_ray(self._address, self._note))
         wants_cpu = spec.environment.get("JAX_PLATFORMS") == "cpu"
         if ray.cluster_resources().get("GPU") and not wants_cpu:
             self._resources.setdefault("GPU", spec.num_devices)

@@ -10,7 +10,7 @@ import contextlib
 import os
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import ray
 
@@ -26,15 +26,13 @@ TOKEN_ADVICE = (
 
 
 @contextlib.contextmanager
-def connect_to_ray(address: str) -> Iterator[str]:
+def connect_to_ray(address: str, note: Callable[[str], None]) -> Iterator[None]:
     """Connects to a cluster for the duration of a `with` block.
 
     Args:
         address: `HOST:PORT` of the head node, or "auto" for the cluster that this
             machine belongs to.
-
-    Yields:
-        A note for the user about the ports that Ray opens.
+        note: Receives a line for the user about the ports that Ray opens.
 
     Raises:
         SetupError: If Ray is too old, the cluster is unreachable, authentication is
@@ -70,12 +68,13 @@ def connect_to_ray(address: str) -> Iterator[str]:
             raise SetupError(
                 f"cannot connect to Ray at {address}: {format_reason(error)}"
             ) from error
-        yield (
+        note(
             f"connected to Ray at {context.address_info['gcs_address']} with token "
             "authentication. Diamond opens no ports. Ray opens several per node, one "
             "per member and one in this process, possibly on all interfaces. Traffic "
             "is unencrypted unless RAY_USE_TLS=1"
         )
+        yield
 
 
 def _check_reachable(address: str) -> None:

@@ -16,7 +16,7 @@ import ray
 
 from diamond.runtime.failures import format_reason
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import LossReason
+from diamond.runtime.islands.transports.interface import Delivery
 from diamond.runtime.islands.transports.processes import (
     BEATS_PER_TIMEOUT,
     ProcessTransport,
@@ -89,10 +89,7 @@ class MemberActor:
         """Queues a message for the member."""
         self._transport.send(self._member, message)
 
-    def receive(self) -> Message | LossReason | None:
-        """Returns the next message, the reason for a loss, or None if idle."""
+    def receive(self) -> Delivery | None:
+        """Returns the member's next message or its loss, or None if idle."""
         # Return well within the timeout, since each reply is the actor's heartbeat.
-        if received := self._transport.receive(self._spec.timeout / BEATS_PER_TIMEOUT):
-            _, message = received
-            return message
-        return self._transport.pop_lost().get(self._member)
+        return self._transport.receive(self._spec.timeout / BEATS_PER_TIMEOUT)

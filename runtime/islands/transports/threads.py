@@ -1,25 +1,22 @@
 """A transport that runs members as threads of this process, for tests and replays.
 
-A member is a function that talks to the coordinator through a `Link`. Given a seed, the
-transport is a deterministic discrete-event simulation in which only one thread runs at
-a time. A member that is started or sent a message runs until it blocks in `receive`.
-The messages it sends meanwhile get pseudo-random arrival times, so the seed determines
-the whole run.
+A member is a function that talks to the coordinator through a `Link`. The transport is
+a deterministic discrete-event simulation in which only one thread runs at a time. A
+member that is started or sent a message runs until it blocks in `receive`. The messages
+it sends meanwhile get pseudo-random arrival times, so a seed determines the whole run.
 """
 
 import contextlib
 import heapq
 import itertools
+import queue
 import random
 import threading
-import time
-from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Link, LossReason
+from diamond.runtime.islands.transports.interface import Delivery, Link, LossReason
 
 DEFAULT_DELAY_SECONDS = 0.1  # mean simulated time per message
 DEADLOCK_SECONDS = 3600.0  # simulated idle time after which the run counts as stuck
@@ -35,39 +32,47 @@ class _Arrival(NamedTuple):
     content: Message | LossReason
 
 
-class _Link(NamedTuple):
-    """One member's `Link` to the transport."""
+class _MemberThread(threading.Thread):
+    """Runs a member's main function, and is its `Link`."""
 
-    transport: "ThreadTransport"
-    member: int
+    def __init__(
+        self, member: int, main: Callable[[int, Link], None], seed: int
+    ) -> None:
+        super().__init__(daemon=True, name=f"member {member}")
+        self._member, self._main = member, main
+        # One generator per member keeps its delays independent of other members.
+        self.rng = random.Random(f"{seed} {member}")
+        self.last_arrival_time = 0.0  # of its latest message
+        self.inbox = queue.Queue[Message | None]()  # None disconnects the member
+        self.outbox = queue.Queue[Message | LossReason | None]()  # None ends its turn
+
+    def run(self) -> None:
+        try:
+            with contextlib.suppress(ConnectionError):
+                self._main(self._member, self)
+        finally:
+            # Queue the exit like a message, so that it cannot overtake one.
+            self.outbox.put(EXITED)
+            self.outbox.put(None)
 
     def send(self, message: Message) -> None:
-        self.transport.send_from(self.member, message)
+        self.outbox.put(message)
 
     def receive(self) -> Message:
-        return self.transport.receive_for(self.member)
-
-
-@dataclass(slots=True)
-class _MemberState:
-    """A member's thread and mailbox, guarded by the transport's condition variable."""
-
-    thread: threading.Thread
-    rng: random.Random
-    last_arrival_time: float = 0.0  # of its latest message
-    inbox: deque[Message] = field(default_factory=deque)
-    is_waiting: bool = False
-    has_exited: bool = False
-    is_lost: bool = False
+        self.outbox.put(None)
+        message = self.inbox.get()
+        if message is None:
+            raise ConnectionError("the coordinator is gone")
+        return message
 
 
 class ThreadTransport:
     """A `Transport` whose members are threads. Leaving the `with` block ends them.
 
     Args:
-        run: A member's main function, called with its id and its link.
-        seed: Seed of the simulation, in which only a member's main thread may use its
-            link. If None, members run concurrently in real time.
+        run: A member's main function, called with its id and its link. It must not
+            share the link with other threads.
+        seed: Seed of the simulated delays.
         delays: Mean simulated seconds per message, by member id (default
             `DEFAULT_DELAY_SECONDS`). Each delay is uniform within 50% of the mean.
         kill_at: Simulated time at which to kill a member, by member id. A member that
@@ -86,146 +91,83 @@ class ThreadTransport:
         self,
         run: Callable[[int, Link], None],
         *,
-        seed: int | None = None,
+        seed: int,
         delays: Mapping[int, float] | None = None,
         kill_at: Mapping[int, float] | None = None,
     ) -> None:
-        assert seed is not None or not (delays or kill_at), "simulation needs a seed"
         self._run, self._seed = run, seed
-        self._is_simulated = seed is not None
         self._delays, self._kill_at = delays or {}, kill_at or {}
-        self._condition = threading.Condition()  # guards all fields below
-        self._members: dict[int, _MemberState] = {}
+        self._threads: dict[int, _MemberThread] = {}  # of members that have not ended
         self._arrivals: list[_Arrival] = []  # a heap
         self._serials = itertools.count()
-        self._lost: dict[int, LossReason] = {}
         self._time = self._last_arrival_time = 0.0
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        for member in self._members:
-            self.kill(member)
-        for state in self._members.values():
-            state.thread.join()
+        for member in list(self._threads):
+            self._disconnect(member)
 
     def start(self, member: int) -> None:
-        """Starts a member's thread. In a simulation, runs it until it blocks."""
-        thread = threading.Thread(
-            target=self._run_member, args=[member], daemon=True, name=f"member {member}"
-        )
-        with self._condition:
-            # One generator per member keeps its delays independent of other members.
-            rng = random.Random(f"{self._seed} {member}")
-            self._members[member] = _MemberState(thread, rng)
-            if member in self._kill_at:
-                self._schedule(max(self._kill_at[member], self._time), member, KILLED)
-            thread.start()
-            self._wake(member)
+        """Starts a member's thread, and runs it until it blocks."""
+        if member in self._kill_at:
+            self._schedule(max(self._kill_at[member], self._time), member, KILLED)
+        self._threads[member] = _MemberThread(member, self._run, self._seed)
+        self._threads[member].start()
+        self._run_turn(member)
 
     def send(self, member: int, message: Message) -> None:
-        """Delivers a message without delay, unless the member is lost."""
-        with self._condition:
-            if not self._members[member].is_lost:
-                self._members[member].inbox.append(message)
-                self._wake(member)
+        """Delivers a message without delay, unless the member has ended."""
+        if member in self._threads:
+            self._threads[member].inbox.put(message)
+            self._run_turn(member)
 
-    def receive(self, timeout: float) -> tuple[int, Message] | None:
-        """Returns the next `(sender, message)`, or None on a timeout or a loss."""
-        with self._condition:
-            if not self._wait_for_arrival(max(timeout, 0.0)):
-                return None
-            _, _, member, content = heapq.heappop(self._arrivals)
-            if isinstance(content, Message):
-                return member, content
-            self._mark_lost(member, content)
-            return None
-
-    def pop_lost(self) -> dict[int, LossReason]:
-        """Returns the members lost since the last call, each with the reason."""
-        with self._condition:
-            lost, self._lost = self._lost, {}
-        return lost
-
-    def now(self) -> float:
-        """Returns the simulated time in seconds, or the real time without a seed."""
-        return self._time if self._is_simulated else time.monotonic()
-
-    def kill(self, member: int) -> None:
-        """Disconnects a member, whose link then raises `ConnectionError`."""
-        with self._condition:
-            if not self._members[member].is_lost:
-                self._mark_lost(member, KILLED)
-
-    def _wait_for_arrival(self, timeout: float) -> bool:
-        """Advances time by up to `timeout`, and returns whether an arrival is due."""
-        if not self._is_simulated:
-            return self._condition.wait_for(lambda: bool(self._arrivals), timeout)
-        if self._arrivals and self._arrivals[0].time <= self._time + timeout:
-            self._time = self._last_arrival_time = self._arrivals[0].time
-            return True
+    def receive(self, timeout: float) -> Delivery | None:
+        """Advances time to the next arrival and returns it, or None on a timeout."""
+        deadline = self._time + max(timeout, 0.0)
+        if self._arrivals and self._arrivals[0].time <= deadline:
+            arrival = heapq.heappop(self._arrivals)
+            self._time = self._last_arrival_time = arrival.time
+            if isinstance(arrival.content, LossReason):
+                self._disconnect(arrival.member)
+            return arrival.member, arrival.content
         idle_seconds = self._time - self._last_arrival_time
         is_stuck = not self._arrivals and idle_seconds > DEADLOCK_SECONDS
         assert not is_stuck, "deadlock: the coordinator and members wait for each other"
-        self._time += timeout
-        return False
+        self._time = deadline
+        return None
 
-    def _mark_lost(self, member: int, reason: str) -> None:
-        self._members[member].is_lost = True
-        self._lost[member] = reason
+    def now(self) -> float:
+        """Returns the simulated time in seconds."""
+        return self._time
+
+    def kill(self, member: int) -> None:
+        """Ends a live member by making its link raise `ConnectionError`."""
+        self._disconnect(member)
+        self._schedule(self._time, member, KILLED)
+
+    def _run_turn(self, member: int) -> None:
+        """Schedules what a running member sends, until it blocks or ends."""
+        thread = self._threads[member]
+        mean_delay = self._delays.get(member, DEFAULT_DELAY_SECONDS)
+        while content := thread.outbox.get():
+            # Delays accumulate per member, which keeps its messages in order.
+            delay = mean_delay * thread.rng.uniform(0.5, 1.5)
+            thread.last_arrival_time = max(thread.last_arrival_time, self._time) + delay
+            self._schedule(thread.last_arrival_time, member, content)
+            if content == EXITED:
+                self._threads.pop(member).join()
+
+    def _disconnect(self, member: int) -> None:
         # Drop the member's messages in flight. A sorted list is a valid heap.
         self._arrivals = sorted(a for a in self._arrivals if a.member != member)
-        self._wake(member)
-
-    def _wake(self, member: int) -> None:
-        """Resumes a member. In a simulation, waits until it blocks again or ends."""
-        state = self._members[member]
-        state.is_waiting = False
-        self._condition.notify_all()
-        if self._is_simulated:
-            self._condition.wait_for(lambda: state.is_waiting or state.has_exited)
+        if thread := self._threads.pop(member, None):
+            thread.inbox.put(None)
+            thread.join()
 
     def _schedule(
         self, arrival_time: float, member: int, content: Message | LossReason
     ) -> None:
         arrival = _Arrival(arrival_time, next(self._serials), member, content)
         heapq.heappush(self._arrivals, arrival)
-        self._condition.notify_all()
-
-    def _run_member(self, member: int) -> None:
-        """Runs a member's main function in its thread, and reports its exit."""
-        try:
-            with contextlib.suppress(ConnectionError):
-                self._run(member, _Link(self, member))
-        finally:
-            with self._condition, contextlib.suppress(ConnectionError):
-                self._members[member].has_exited = True
-                self._condition.notify_all()
-                # Queue the exit like a message, so that it cannot overtake one.
-                self.send_from(member, EXITED)
-
-    def send_from(self, member: int, content: Message | LossReason) -> None:
-        """Implements `Link.send` for `member`."""
-        with self._condition:
-            state = self._members[member]
-            if state.is_lost:
-                raise ConnectionError("the coordinator is gone")
-            # Delays accumulate per member, which keeps its messages in order.
-            state.last_arrival_time = max(state.last_arrival_time, self.now())
-            if self._is_simulated:
-                mean_delay = self._delays.get(member, DEFAULT_DELAY_SECONDS)
-                state.last_arrival_time += mean_delay * state.rng.uniform(0.5, 1.5)
-            self._schedule(state.last_arrival_time, member, content)
-
-    def receive_for(self, member: int) -> Message:
-        """Implements `Link.receive` for `member`."""
-        with self._condition:
-            state = self._members[member]
-            if not (state.inbox or state.is_lost):
-                state.is_waiting = True
-                self._condition.notify_all()
-                self._condition.wait_for(lambda: not state.is_waiting)
-            if state.is_lost:
-                raise ConnectionError("the coordinator is gone")
-            return state.inbox.popleft()

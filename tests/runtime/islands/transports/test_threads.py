@@ -25,10 +25,12 @@ def converse(until=3.0, **options):
         for member in range(3):
             transport.start(member)
         while transport.now() < until:
-            if said := transport.receive(0.05):
-                heard.append((transport.now(), said[0], "asks"))
-                transport.send(*said)
-            heard += [(transport.now(), *loss) for loss in transport.pop_lost().items()]
+            match transport.receive(0.05):
+                case member, str(reason):
+                    heard.append((transport.now(), member, reason))
+                case member, message:
+                    heard.append((transport.now(), member, "asks"))
+                    transport.send(member, message)
     return heard, turns
 
 
