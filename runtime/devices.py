@@ -22,6 +22,17 @@ DEVICE_COUNT_FLAG = "--xla_force_host_platform_device_count"
 LOCAL_DEVICES_ENV = "JAX_LOCAL_DEVICE_IDS"
 
 
+def assign_devices(slot: int, num_devices: int) -> dict[str, str]:
+    """Returns the environment that gives a child the `slot`-th range of local GPUs.
+
+    Example:
+        >>> assign_devices(slot=1, num_devices=2)
+        {'JAX_LOCAL_DEVICE_IDS': '2,3'}
+    """
+    ids = range(slot * num_devices, (slot + 1) * num_devices)
+    return {LOCAL_DEVICES_ENV: ",".join(map(str, ids))}
+
+
 def prepare_devices(
     num_devices: int,
     *,
@@ -83,22 +94,16 @@ def prepare_devices(
         setting = f" (JAX_PLATFORMS={platforms})" if platforms else ""
         reason = f": {error}" if str(error) else ""
         raise SetupError(f"JAX found no device{setting}{reason}") from error
-    if devices[0].platform == "cpu":
+
+    platform = devices[0].platform
+    if platform == "cpu":
         num_local = num_virtual
-    return _select_devices(devices, num_local, num_processes, jax.process_index())
-
-
-def _select_devices(
-    devices: "list[jax.Device]", num_local: int, num_processes: int, rank: int
-) -> "list[jax.Device]":
-    """Returns the first `num_local` devices of each process, as seen from `rank`."""
     devices_by_rank = [
         [d for d in devices if d.process_index == i] for i in range(num_processes)
     ]
     counts = [len(local) for local in devices_by_rank]
     fewest = min(counts)
-    if counts[rank] < num_local:
-        platform = devices[0].platform
+    if counts[jax.process_index()] < num_local:
         raise SetupError(_describe_shortage(num_local, fewest, platform, num_processes))
     # Healthy processes report a lost peer, so that the supervisor blames the host that
     # is actually short of devices.

@@ -1,4 +1,4 @@
-"""Hardened file I/O for run subdirectories and caches.
+"""Hardened file I/O for run directories and caches.
 
 A run directory may have been downloaded or tampered with, so its contents are
 untrusted. These helpers never follow symlinks inside the directory, open only regular

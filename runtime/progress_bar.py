@@ -32,47 +32,41 @@ class ProgressBar(Progress):
     """
 
     def __init__(self, stream: TextIO) -> None:
-        self._console = Console(file=stream, highlight=False)
         self._bars = rich.progress.Progress(
             SpinnerColumn(),
             BarColumn(bar_width=12),
             TextColumn("{task.description}"),
             _StatusColumn(table_column=Column(no_wrap=True)),
-            console=self._console,
+            console=Console(file=stream, highlight=False),
             transient=True,
         )
         self._status = StatusLine()
         # Hidden until `start`: `show_activity` may open the display before the number
         # of steps is known.
-        self._task = self._bars.add_task("", visible=False, status="")
+        self._task = self._bars.add_task("", visible=False)
 
     def start(self, step: int, num_steps: int) -> None:
         """Shows the bar at `step` of `num_steps` and resets the time estimate."""
         self._status = StatusLine(step, num_steps)
-        self._bars.update(self._task, total=num_steps, visible=True)
-        self._refresh()
+        self._bars.update(self._task, total=num_steps, status=self._status)
+        self._bars.update(self._task, completed=step, visible=True)
         self._bars.start()
 
     def advance(self, step: int) -> None:
         """Moves the bar to `step`."""
         self._status.advance(step)
-        self._refresh()
+        self._bars.update(self._task, completed=self._status.step)
 
     def report_metrics(self, loss: float, examples_per_second: float) -> None:
         """Updates the loss and throughput shown next to the bar."""
         self._status.set_metrics(loss, examples_per_second)
-        self._refresh()
-
-    def _refresh(self) -> None:
-        status = self._status
-        self._bars.update(self._task, completed=status.step, status=status.render())
 
     @contextlib.contextmanager
     def show_activity(self, activity: str) -> Iterator[None]:
         """Shows a second row with `activity` and a timer while the block runs."""
         start = time.monotonic()
         # A task without a total is drawn as an indeterminate, pulsing bar.
-        row = self._bars.add_task(activity, total=None, status="")
+        row = self._bars.add_task(activity, total=None)
         self._bars.start()
         try:
             yield
@@ -83,7 +77,7 @@ class ProgressBar(Progress):
     def note(self, text: str) -> None:
         """Prints a permanent line above the bar."""
         # Messages may contain square brackets, which rich would parse as markup.
-        self._console.print(text, markup=False)
+        self._bars.console.print(text, markup=False)
 
     def stop(self) -> None:
         """Removes the bar and restores the cursor."""
@@ -97,7 +91,7 @@ class _StatusColumn(ProgressColumn):
         """Returns the status line, or the elapsed time in an activity's row."""
         if task.total is None:
             return Text(format_duration(task.elapsed or 0.0))
-        return Text(str(task.fields["status"]))
+        return Text(task.fields["status"].render())
 
 
 def open_progress(stream: TextIO) -> Progress:

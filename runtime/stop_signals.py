@@ -6,8 +6,7 @@ processes that train use `training/signals.py`, which also works while XLA compi
 
 import contextlib
 import signal
-from collections.abc import Iterator
-from types import FrameType
+from collections.abc import Iterator, Sequence
 
 # Sent by Ctrl-C, by job schedulers, and by a closing terminal, respectively.
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -22,34 +21,22 @@ def list_stop_signals() -> list[signal.Signals]:
     return [s for s in STOP_SIGNALS if signal.getsignal(s) != signal.SIG_IGN]
 
 
-class SignalCounter:
+@contextlib.contextmanager
+def record_stop_signals() -> Iterator[Sequence[int]]:
     """Records SIGINT, SIGTERM and SIGHUP instead of letting them end the process.
 
-    Attributes:
-        signal_number: The first signal received, or None.
-        count: Total number of signals received.
+    Yields:
+        The numbers of the signals received so far. It grows as more arrive.
 
     Example:
-        >>> with SignalCounter().listen() as signals:
+        >>> with record_stop_signals() as signals:
         ...     signal.raise_signal(signal.SIGTERM)
-        ...     signals.signal_number == signal.SIGTERM
+        >>> signals == [signal.SIGTERM]
         True
     """
-
-    def __init__(self) -> None:
-        self.signal_number: int | None = None
-        self.count = 0
-
-    @contextlib.contextmanager
-    def listen(self) -> Iterator["SignalCounter"]:
-        """Replaces the handlers of the stop signals for the duration of the block."""
-        with contextlib.ExitStack() as stack:
-            for number in list_stop_signals():
-                previous_handler = signal.signal(number, self._handle)
-                stack.callback(signal.signal, number, previous_handler)
-            yield self
-
-    def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self.signal_number is None:
-            self.signal_number = number
-        self.count += 1
+    received: list[int] = []
+    with contextlib.ExitStack() as stack:
+        for number in list_stop_signals():
+            previous_handler = signal.signal(number, lambda n, _: received.append(n))
+            stack.callback(signal.signal, number, previous_handler)
+        yield received

@@ -272,7 +272,7 @@ def _print_job_file(
     args: LaunchOptions,
 ) -> None:
     """Prints a job that runs `diamondc run *arguments` on each host."""
-    from diamond.runtime.supervisor.templates import SchedulerJob, render_job_file
+    from diamond.runtime.supervisor.templates import TEMPLATES, SchedulerJob
 
     # Test the source rather than the value, to catch an explicit `--restarts 3` too.
     context = click.get_current_context()
@@ -290,7 +290,7 @@ def _print_job_file(
     job = SchedulerJob(
         job_name, (*arguments, *network_arguments), args.hosts.maximum, devices_per_host
     )
-    click.echo(render_job_file(scheduler, job), nl=False)
+    click.echo(TEMPLATES[scheduler](job), nl=False)
 
 
 def _supervise_workers(

@@ -86,21 +86,21 @@ def _find_server_problems(scheme: Scheme) -> Iterator[str]:
     """Yields a message for each setting that the parameter server does not support."""
     outer = members.find_outer_replicas(scheme)
     clauses = (outer.centralization, outer.consistency, outer.compression)
-    centralization, rule, codec = clauses
+    centralization, consistency, compression = clauses
     server = f"the parameter server of `{outer.axis}`"
     if any(isinstance(clause, Scheduled) for clause in clauses):
         yield f"{server} does not support schedules; use a single term per clause"
         return
-    if not isinstance(rule, (Synchronous, *members.STALE_RULES)):
-        yield f"`{term_name(rule)}` exchanges in rounds; use it with `allreduce`"
-    if not isinstance(codec, (NoCompression, *BLOCKWISE_CODECS)):
+    if not isinstance(consistency, (Synchronous, *members.STALE_RULES)):
+        yield f"`{term_name(consistency)}` exchanges in rounds; use it with `allreduce`"
+    if not isinstance(compression, (NoCompression, *BLOCKWISE_CODECS)):
         yield (
-            f"{server} cannot decode `{term_name(codec)}` from a single member; "
+            f"{server} cannot decode `{term_name(compression)}` from a single member; "
             "use a blockwise codec, such as `int8`"
         )
     has_backup = isinstance(centralization, ParameterServer) and centralization.backup
-    if has_backup and isinstance(rule, members.STALE_RULES):
-        yield f"{server} never waits under `{term_name(rule)}`; remove `backup`"
+    if has_backup and isinstance(consistency, members.STALE_RULES):
+        yield f"{server} never waits under `{term_name(consistency)}`; remove `backup`"
     # Members have no optimizer and only compute gradients, so the axes inside a member
     # must reduce gradients synchronously and without compression.
     for name in _find_inexact_inner_axes(scheme):

@@ -7,6 +7,7 @@ See docs/actors.md for the user-facing behavior.
 """
 
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from diamond.runtime.islands.journal import Journal, open_journal
 from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.progress import Progress
-from diamond.runtime.stop_signals import SignalCounter
+from diamond.runtime.stop_signals import record_stop_signals
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.session import open_session
 
@@ -91,7 +92,7 @@ def launch_islands(
         log_event("started", members=num_members, least=min_members, **source)
         coordinator = make_coordinator(job, min_members, job.find_start, log_event)
         transport = stack.enter_context(unopened_transport)
-        signals = stack.enter_context(SignalCounter().listen())
+        signals = stack.enter_context(record_stop_signals())
         progress.note(f"starting and compiling {num_members} members")
         run_event_loop(
             coordinator,
@@ -101,11 +102,11 @@ def launch_islands(
             should_stop=lambda: _should_stop(signals, journal),
             max_restarts=max_restarts,
         )
-    if signals.signal_number is not None and journal.saved_step < journal.num_steps:
+    if signals and journal.saved_step < journal.num_steps:
         raise RunInterruptedError(
             f"stopped after step {journal.saved_step}; checkpoint saved, rerun the "
             "same command to resume",
-            signals.signal_number,
+            signals[0],
         )
     return {
         "steps": journal.saved_step,
@@ -118,13 +119,10 @@ def launch_islands(
     }
 
 
-def _should_stop(signals: SignalCounter, journal: Journal) -> bool:
+def _should_stop(signals: Sequence[int], journal: Journal) -> bool:
     """Returns whether to save and stop, or raises to abort without saving."""
-    signal_number = signals.signal_number
-    if signal_number is None:
-        return False
-    if journal.num_steps == 0:
-        raise RunInterruptedError("stopped before the first step", signal_number)
-    if signals.count > 1:
-        raise RunInterruptedError("stopped without saving", signal_number)
-    return True
+    if signals and journal.num_steps == 0:
+        raise RunInterruptedError("stopped before the first step", signals[0])
+    if len(signals) > 1:
+        raise RunInterruptedError("stopped without saving", signals[0])
+    return bool(signals)

@@ -13,14 +13,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 
-from diamond.dsl.vocabulary import Scheme
-
 ShardIdsByRank = dict[int, tuple[int, ...]]
-
-
-def has_partitioned_data(scheme: Scheme) -> bool:
-    """Returns whether each rank has private examples that no other rank may train."""
-    return getattr(scheme.data, "partition", None) is not None
 
 
 class ShardLedger:
@@ -80,9 +73,11 @@ class ShardLedger:
         """
         shard_ids: dict[int, list[int]] = {rank: [] for rank in ranks}
         # Round-robin order gives rank i shard i of each batch if all ranks take part.
-        for _ in range(num_steps):
-            for rank in ranks:
-                shard_ids[rank].append(self._pop_shard(rank))
+        for _, rank in itertools.product(range(num_steps), ranks):
+            queue = rank % len(self._fresh_ids)
+            requeued, fresh = self._requeued_ids[queue], self._fresh_ids[queue]
+            shard_ids[rank].append(requeued.popleft() if requeued else next(fresh))
+        self._num_assigned += num_steps * len(ranks)
         assignment = {rank: tuple(ids) for rank, ids in shard_ids.items()}
         self._uncommitted.update(assignment)
         return assignment
@@ -108,10 +103,3 @@ class ShardLedger:
         num_batches = math.ceil(num_started / self._num_ranks)
         self._num_shards = min(self._num_shards, num_batches * self._num_ranks)
         return self._num_shards // self._num_ranks
-
-    def _pop_shard(self, rank: int) -> int:
-        """Takes the next shard id from the queue that serves `rank`."""
-        queue_index = rank % len(self._requeued_ids)
-        self._num_assigned += 1
-        requeued = self._requeued_ids[queue_index]
-        return requeued.popleft() if requeued else next(self._fresh_ids[queue_index])

@@ -41,10 +41,6 @@ class Roster(dict[int, int]):
         """Returns the rank of each member."""
         return [self[member] for member in members]
 
-    def all_except(self, members: Iterable[int]) -> set[int]:
-        """Returns the members with a rank that are not among `members`."""
-        return set(self).difference(members)
-
     def sort_by_rank(self, members: Iterable[int]) -> list[int]:
         """Returns `members` in rank order."""
         return sorted(members, key=self.__getitem__)

@@ -71,7 +71,13 @@ def find_cluster(
     if num_processes == 1:
         return None
     if coordinator is not None:
-        _check_address(coordinator)
+        # Split at the last colon, since IPv6 hosts contain colons too.
+        host, _, port = coordinator.rpartition(":")
+        if not host or not port.isdigit() or not 0 < int(port) < 2**16:
+            raise SetupError(
+                f"--coordinator {coordinator} is not of the form HOST:PORT, such as "
+                "10.0.0.1:9000"
+            )
     if num_processes is None and process_id is None:
         cluster = _detect_cluster(environment, coordinator)
         # `--coordinator` alone is only valid if a scheduler supplies the ranks.
@@ -90,24 +96,23 @@ def find_cluster(
     return Cluster("options", coordinator, num_processes, process_id)
 
 
-def _check_address(address: str) -> None:
-    # Split at the last colon, since IPv6 hosts contain colons too.
-    host, _, port = address.rpartition(":")
-    if not host or not port.isdigit() or not 0 < int(port) < 2**16:
-        raise SetupError(
-            f"--coordinator {address} is not of the form HOST:PORT, such as "
-            "10.0.0.1:9000"
-        )
-
-
 def _detect_cluster(
     environment: Mapping[str, str], coordinator: str | None
 ) -> Cluster | None:
     """Detects a scheduler from the environment, with the same precedence as JAX."""
-    if all(name in environment for name in OPEN_MPI_VARIABLES):
-        num_processes, rank = (int(environment[name]) for name in OPEN_MPI_VARIABLES)
-        if num_processes > 1:
-            return _make_open_mpi_cluster(environment, coordinator, num_processes, rank)
+    mpi_size, mpi_rank = map(environment.get, OPEN_MPI_VARIABLES)
+    if mpi_size and mpi_rank and int(mpi_size) > 1:
+        if OPEN_MPI_ADDRESS_VARIABLE in environment:
+            return Cluster("Open MPI", coordinator)
+        # JAX cannot detect Open MPI 5, so every value has to be passed explicitly.
+        address = coordinator or environment.get(JAX_ADDRESS_VARIABLE)
+        if address is None:
+            raise SetupError(
+                "this mpirun does not provide the address of the first process (Open "
+                "MPI 5 no longer does): add --coordinator HOST:PORT, with a free port "
+                "on its host"
+            )
+        return Cluster("Open MPI", address, int(mpi_size), int(mpi_rank))
     if all(name in environment for name in SLURM_VARIABLES):
         has_peers = int(environment["SLURM_NTASKS"]) > 1
         return Cluster("SLURM", coordinator) if has_peers else None
@@ -120,21 +125,3 @@ def _detect_cluster(
             )
         return Cluster("Kubernetes", coordinator)
     return None
-
-
-def _make_open_mpi_cluster(
-    environment: Mapping[str, str],
-    coordinator: str | None,
-    num_processes: int,
-    rank: int,
-) -> Cluster:
-    if OPEN_MPI_ADDRESS_VARIABLE in environment:
-        return Cluster("Open MPI", coordinator)
-    # JAX cannot detect Open MPI 5, so every value has to be passed explicitly.
-    address = coordinator or environment.get(JAX_ADDRESS_VARIABLE)
-    if address is None:
-        raise SetupError(
-            "this mpirun does not provide the address of the first process (Open MPI 5 "
-            "no longer does): add --coordinator HOST:PORT, with a free port on its host"
-        )
-    return Cluster("Open MPI", address, num_processes, rank)

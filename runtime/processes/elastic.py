@@ -9,6 +9,7 @@ batch size stay fixed, so each remaining replica gets a larger shard of the batc
 from dataclasses import dataclass, replace
 
 from diamond.dsl.legality import iter_findings
+from diamond.dsl.legality.sites import get_partition
 from diamond.dsl.vocabulary import ParameterServer, Scheme
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.failures import SetupError
@@ -81,10 +82,8 @@ def find_size_problem(scheme: Scheme, size: int) -> str | None:
     """Returns the first error with the outermost axis at `size`, if any."""
     outermost, *inner_axes = scheme.mesh
     resized = replace(scheme, mesh=(Axis(outermost.name, size), *inner_axes))
-    for finding in iter_findings(resized):
-        if finding.severity == "error":
-            return finding.message
-    return None
+    errors = (f.message for f in iter_findings(resized) if f.severity == "error")
+    return next(errors, None)
 
 
 def check_partition(scheme: Scheme) -> None:
@@ -94,8 +93,7 @@ def check_partition(scheme: Scheme) -> None:
         SetupError: If the data has a `partition`. Dropping a replica would then drop
             its examples too.
     """
-    # `data` may be None, and not every data source supports partitioning.
-    if getattr(scheme.data, "partition", None) is not None:
+    if get_partition(scheme) is not None:
         raise SetupError(
             "the number of replicas cannot change with `partition`, which gives each "
             "site its own examples: use a fixed number of hosts, without --resize"

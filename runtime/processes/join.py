@@ -63,8 +63,12 @@ def join_cluster(
                 f"this host has no network interface `{interface}`; it has "
                 f"{', '.join(names)}"
             )
-    # Gloo logs its connections to stdout, which would corrupt JSON output.
-    _discard_native_stdout()
+    # Gloo logs its connections to stdout, which would corrupt JSON output. Point file
+    # descriptor 1 at the null device, and give Python a duplicate of the original.
+    sys.stdout.flush()
+    sys.stdout = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    with Path(os.devnull).open("wb") as null:
+        os.dup2(null.fileno(), 1)
     # The preemption service would intercept SIGTERM, which the training loop handles.
     jax.config.update("jax_enable_preemption_service", False)
     try:
@@ -93,14 +97,6 @@ def join_cluster(
     if interface is not None:
         compat.bind_cpu_collectives(interface)
     return CoordinatedPeers(CoordinatorStore(), *compat.get_process_index_and_count())
-
-
-def _discard_native_stdout() -> None:
-    """Points file descriptor 1 at the null device, and gives Python the original."""
-    sys.stdout.flush()
-    sys.stdout = os.fdopen(os.dup(1), "w", encoding="utf-8")
-    with Path(os.devnull).open("wb") as null:
-        os.dup2(null.fileno(), 1)
 
 
 @functools.cache

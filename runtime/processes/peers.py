@@ -31,15 +31,14 @@ class Peers(Protocol):
 
     Calls are matched by sequence number, so all processes must call the same methods in
     the same order.
+
+    Attributes:
+        rank: Index of this process, in `range(num_processes)`.
+        num_processes: Size of the group, including this process.
     """
 
-    @property
-    def rank(self) -> int:
-        """Index of this process, in `range(num_processes)`."""
-
-    @property
-    def num_processes(self) -> int:
-        """Size of the group, including this process."""
+    rank: int
+    num_processes: int
 
     def all_gather(self, value: Any) -> list[Any]:
         """Returns every rank's JSON-serializable `value`, in order. Also a barrier."""

@@ -77,12 +77,10 @@ def wait_for_processes(local: Participant, start_timeout: float, note: NoteFn) -
         ...     print,
         ... )
     """
-    if local.num_processes == 1:
-        return
-    if local.rank == 0:
-        _run_server(local, start_timeout, note)
-    else:
+    if local.rank > 0:
         _run_client(local, start_timeout, note)
+    elif local.num_processes > 1:
+        _run_server(local, start_timeout, note)
 
 
 def _run_server(local: Participant, start_timeout: float, note: NoteFn) -> None:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.runtime.devices import LOCAL_DEVICES_ENV
+from diamond.runtime.devices import assign_devices
 from diamond.runtime.failures import (
     ChildExitError,
     RunError,
@@ -27,12 +27,12 @@ from diamond.runtime.failures import (
     SetupError,
 )
 from diamond.runtime.lock import RESTART_LOCK, hold_lock
-from diamond.runtime.stop_signals import SignalCounter
+from diamond.runtime.stop_signals import record_stop_signals
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import ElasticConfig, ElasticHosts, FixedHosts
 from diamond.runtime.supervisor.watch import WorkerMonitor
-from diamond.runtime.supervisor.workers import Worker, kill_workers, start_worker
+from diamond.runtime.supervisor.workers import Worker, kill_process
 
 # Matches complete checkpoints. Asking `CheckpointStore` instead would import JAX.
 MANIFEST_GLOB = "checkpoints/step-*/MANIFEST.json"
@@ -84,7 +84,7 @@ def supervise(config: LaunchConfig) -> None:
         hosts = ElasticHosts(config.num_hosts, config.elastic)
     run_dir, restarts_left = config.run_dir, config.max_restarts
     backoff = Backoff()
-    with SignalCounter().listen() as signals, contextlib.ExitStack() as stack:
+    with record_stop_signals() as signals, contextlib.ExitStack() as stack:
         for attempt_index in itertools.count():
             # Readmitting a host may fail, so only try while a restart is in reserve.
             pause_after = hosts.rejoin_seconds if restarts_left else math.inf
@@ -143,21 +143,19 @@ def _report_failure(
         raise RunError(f"{report.describe_cause(cause)}; no restarts left")
 
 
-def _sleep_unless_signalled(seconds: float, signals: SignalCounter) -> None:
+def _sleep_unless_signalled(seconds: float, signals: Sequence[int]) -> None:
     """Sleeps, but raises `RunInterruptedError` as soon as a stop signal arrives."""
     deadline = time.monotonic() + seconds
     # Sleep in short slices, because `time.sleep` resumes after a signal handler.
-    while time.monotonic() < deadline and signals.signal_number is None:
+    while time.monotonic() < deadline and not signals:
         time.sleep(0.1)
     _raise_if_signalled(signals)
 
 
-def _raise_if_signalled(signals: SignalCounter) -> None:
-    if signals.signal_number is not None:
-        name = signal.Signals(signals.signal_number).name
-        raise RunInterruptedError(
-            f"{name}: all processes have ended", signals.signal_number
-        )
+def _raise_if_signalled(signals: Sequence[int]) -> None:
+    if signals:
+        name = signal.Signals(signals[0]).name
+        raise RunInterruptedError(f"{name}: all processes have ended", signals[0])
 
 
 @contextlib.contextmanager
@@ -182,17 +180,15 @@ def _start_workers(
             for rank, host in enumerate(hosts.active):
                 options = ["--process-id", str(rank)] if num_processes > 1 else []
                 # Index by host, not by rank, so that a host keeps its accelerators.
-                first_id = host * config.devices_per_host
-                ids = range(first_id, first_id + config.devices_per_host)
-                environment = {**os.environ, LOCAL_DEVICES_ENV: ",".join(map(str, ids))}
+                env = os.environ | assign_devices(host, config.devices_per_host)
                 heartbeat_file = Path(heartbeat_dir, f"rank-{rank}.json")
-                worker = start_worker(
-                    rank, [*command, *options], environment, heartbeat_file
-                )
-                workers.append(worker)
+                workers.append(Worker(rank, [*command, *options], env, heartbeat_file))
             yield workers
         finally:
-            kill_workers(workers)
+            for worker in workers:
+                kill_process(worker.process)
+            for worker in workers:
+                worker.process.wait()
 
 
 class Backoff:

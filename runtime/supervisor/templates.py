@@ -42,23 +42,6 @@ class SchedulerJob:
         return ",".join(map(str, range(self.devices_per_host)))
 
 
-def render_job_file(scheduler: str, job: SchedulerJob) -> str:
-    """Returns the text of a job file.
-
-    Args:
-        scheduler: `"slurm"`, `"mpi"` or `"k8s"`.
-        job: The command and resources of the run.
-
-    Example:
-        >>> job = SchedulerJob(
-        ...     "tiny", ("tiny.diamond",), num_hosts=2, devices_per_host=4
-        ... )
-        >>> render_job_file("slurm", job).splitlines()[0]
-        '#!/bin/bash'
-    """
-    return TEMPLATES[scheduler](job)
-
-
 def _render_slurm(job: SchedulerJob) -> str:
     """Returns an `sbatch` script that checkpoints two minutes before the time limit."""
     return f"""#!/bin/bash
@@ -153,6 +136,7 @@ spec:
 """
 
 
+# Maps each scheduler to a function that returns the text of its job file.
 TEMPLATES: Mapping[str, Callable[[SchedulerJob], str]] = {
     "slurm": _render_slurm,
     "mpi": _render_mpi,

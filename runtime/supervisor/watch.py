@@ -13,7 +13,6 @@ import signal
 import time
 from collections.abc import Sequence
 
-from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import (
     PAUSED,
@@ -28,32 +27,12 @@ from diamond.runtime.supervisor.workers import Worker
 POLL_SECONDS = 0.2
 
 
-class PauseTimer:
-    """Triggers a pause once `seconds` have passed and every worker has taken a step.
-
-    Without the second condition, a run that compiles slowly would never make progress.
-    """
-
-    def __init__(self, seconds: float) -> None:
-        self._deadline = time.monotonic() + seconds
-        self._first_steps: dict[int, int] = {}
-
-    def is_due(self, statuses: Sequence[WorkerStatus]) -> bool:
-        """Returns whether to pause now. Must be called on every poll."""
-        steps = {s.rank: s.step for s in statuses if s.step is not None}
-        for rank, step in steps.items():
-            self._first_steps.setdefault(rank, step)
-        if time.monotonic() < self._deadline or len(steps) < len(statuses):
-            return False
-        return all(step > self._first_steps[rank] for rank, step in steps.items())
-
-
 class WorkerMonitor:
     """Watches one attempt's workers.
 
     Args:
         workers: The running workers.
-        signals: Signals received by the supervisor, to forward to the workers.
+        signals: The supervisor's `record_stop_signals`, to forward to the workers.
         heartbeat_timeout: Seconds of silence after which a worker counts as frozen.
             Also the time that the others get to exit once one worker has stopped.
         stall_timeout: Seconds without a step before the run counts as stuck, or None
@@ -63,7 +42,7 @@ class WorkerMonitor:
     def __init__(
         self,
         workers: Sequence[Worker],
-        signals: SignalCounter,
+        signals: Sequence[int],
         heartbeat_timeout: float,
         stall_timeout: float | None = None,
     ) -> None:
@@ -86,19 +65,29 @@ class WorkerMonitor:
             None if every worker succeeded, otherwise the root cause. Workers may still
             be running in that case, and the caller must kill them.
         """
-        pause_timer = PauseTimer(pause_after)
+        pause_time = time.monotonic() + pause_after
+        first_steps: dict[int, int] = {}  # by rank
         while True:
             statuses = self._read_statuses()
             if all(status.exit_code == 0 for status in statuses):
                 return None
             # A signal sent directly to one worker makes all of them stop.
             has_stopped = any(status.exit_code in STOPPED_CODES for status in statuses)
-            if has_stopped or self._signals.count > 0:
+            if has_stopped or self._signals:
                 self._wait_for_exit()
                 return self._find_exit_cause()
-            if pause_timer.is_due(statuses):
+            # Pause only once every worker has taken a step, or a run that compiles
+            # slowly would never make progress.
+            steps = {s.rank: s.step for s in statuses if s.step is not None}
+            first_steps = steps | first_steps
+            num_advanced = sum(steps[rank] > first_steps[rank] for rank in steps)
+            if num_advanced == len(statuses) and time.monotonic() >= pause_time:
                 return self._pause(timeout=max(self._heartbeat_timeout, pause_after))
-            if cause := self._find_failure(statuses) or self._find_stall(statuses):
+            if cause := find_cause(statuses, self._heartbeat_timeout):
+                # A secondary failure can show up just before its cause, so look again.
+                time.sleep(POLL_SECONDS)
+                cause = find_cause(self._read_statuses(), self._heartbeat_timeout)
+            if cause := cause or self._find_stall(statuses):
                 return cause
             time.sleep(POLL_SECONDS)
 
@@ -109,7 +98,7 @@ class WorkerMonitor:
         self._is_pausing = True
         self._signal_workers(signal.SIGTERM)
         cause = self._wait_for_exit(timeout) or self._find_exit_cause()
-        if cause and cause.code in STOPPED_CODES and self._signals.count == 0:
+        if cause and cause.code in STOPPED_CODES and not self._signals:
             return Cause(cause.rank, cause.step, PAUSED, None, "was stopped")
         return cause
 
@@ -138,8 +127,7 @@ class WorkerMonitor:
 
     def _forward_signals(self) -> None:
         """Passes on the signals that have arrived since the last call."""
-        signals = self._signals
-        while signals.signal_number and self._num_forwarded_signals < signals.count:
+        while self._num_forwarded_signals < len(self._signals):
             if self._is_pausing and self._num_forwarded_signals == 0:
                 # The pause has already sent a signal. A second one would make workers
                 # exit without saving.
@@ -147,16 +135,8 @@ class WorkerMonitor:
                     "already saving and stopping; repeat the signal to exit immediately"
                 )
             else:
-                self._signal_workers(signals.signal_number)
+                self._signal_workers(self._signals[0])
             self._num_forwarded_signals += 1
-
-    def _find_failure(self, statuses: Sequence[WorkerStatus]) -> Cause | None:
-        """Returns the root cause if a worker has failed or frozen."""
-        if find_cause(statuses, self._heartbeat_timeout) is None:
-            return None
-        # A secondary failure can show up just before its cause, so look again.
-        time.sleep(POLL_SECONDS)
-        return find_cause(self._read_statuses(), self._heartbeat_timeout)
 
     def _find_stall(self, statuses: Sequence[WorkerStatus]) -> Cause | None:
         """Blames the slowest worker if none has finished a step for too long."""

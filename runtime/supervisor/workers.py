@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
@@ -23,21 +22,25 @@ from diamond.runtime.stop_signals import STOP_SIGNALS
 from diamond.runtime.supervisor.blame import WorkerStatus
 
 
-@dataclass(frozen=True, slots=True)
 class Worker:
-    """A handle on one training process.
+    """Starts one training process, and reads its status.
+
+    Rank 0 inherits stdout and stderr. Output from other ranks is relayed to stderr with
+    a `[rank N]` prefix. `command` and `env` are passed to `start_process`.
 
     Attributes:
         rank: Index of the worker within the run.
         process: The child process, which leads its own process group.
         heartbeat_file: File that the worker periodically rewrites with its step.
-        start_time: `time.monotonic()` at launch.
     """
 
-    rank: int
-    process: "subprocess.Popen[str]"
-    heartbeat_file: Path
-    start_time: float
+    def __init__(
+        self, rank: int, command: list[str], env: dict[str, str], heartbeat_file: Path
+    ) -> None:
+        self.rank, self.heartbeat_file = rank, heartbeat_file
+        command = [*command, "--heartbeat-file", str(heartbeat_file)]
+        self.process = start_process(command, env, f"rank {rank}" if rank else None)
+        self._start_time = time.monotonic()
 
     def read_status(self) -> WorkerStatus:
         """Returns a snapshot of the worker's exit code and heartbeat."""
@@ -48,7 +51,7 @@ class Worker:
             # as the handlers would, so that this counts as a stop rather than a crash.
             code = 128 - code
         step, reason = read_heartbeat(self.heartbeat_file)
-        seconds = time.monotonic() - self.start_time
+        seconds = time.monotonic() - self._start_time
         with contextlib.suppress(FileNotFoundError):
             # An mtime is wall-clock time, which can jump backwards.
             seconds = max(time.time() - self.heartbeat_file.stat().st_mtime, 0.0)
@@ -63,24 +66,7 @@ class Worker:
 
     def send_signal(self, signal_number: int) -> None:
         """Sends a signal to the worker, unless it has already exited."""
-        with contextlib.suppress(ProcessLookupError):
-            self.process.send_signal(signal_number)
-
-
-def start_worker(
-    rank: int,
-    command: Sequence[str],
-    environment: Mapping[str, str],
-    heartbeat_file: Path,
-) -> Worker:
-    """Starts a training process that reports to `heartbeat_file`.
-
-    Rank 0 inherits stdout and stderr. Output from other ranks is relayed to stderr with
-    a `[rank N]` prefix. See `start_process` for `command` and `environment`.
-    """
-    command = [*command, "--heartbeat-file", str(heartbeat_file)]
-    process = start_process(command, environment, f"rank {rank}" if rank else None)
-    return Worker(rank, process, heartbeat_file, time.monotonic())
+        self.process.send_signal(signal_number)
 
 
 def start_process(
@@ -122,14 +108,6 @@ def kill_process(process: "subprocess.Popen[str]") -> None:
     """Sends SIGKILL to a child's process group, without waiting for it to exit."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
-
-
-def kill_workers(workers: Sequence[Worker]) -> None:
-    """Kills all workers and their descendants, then reaps the workers."""
-    for worker in workers:
-        kill_process(worker.process)
-    for worker in workers:
-        worker.process.wait()
 
 
 def _relay_output(stream: IO[str], label: str) -> None:

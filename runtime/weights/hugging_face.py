@@ -88,11 +88,18 @@ def write_hugging_face(
     """
     model = replace(model, vocabulary=len(tensors["embed"]))
     config = build_config(model)
-    if original is not None:
-        config = _restore_config(model, original, config)
-    else:
+    if original is None:
         # Without explicit nulls, these would default to the IDs of Llama or GPT-2.
         config |= {"bos_token_id": None, "eos_token_id": None}
+    else:
+        base_config = parse_without_code(original)
+        source = "the original `config.json`"
+        _check_settings(model, parse_settings(base_config, source), source)
+        # The base model may lack a head.
+        config = base_config | {"architectures": config["architectures"]}
+        max_positions = config.get("max_position_embeddings")
+        if isinstance(max_positions, int) and max_positions < model.context:
+            config["max_position_embeddings"] = model.context
     hf_tensors: Tensors = {}
     for mapping in map_params(model):
         hf_tensors |= mapping.to_hf(tensors[mapping.name])
@@ -120,20 +127,6 @@ def parse_without_code(data: bytes) -> dict[str, Any]:
         for name, value in settings.items()
         if name != "auto_map" and "implementation" not in name
     }
-
-
-def _restore_config(
-    model: Transformer, original: bytes, generated: dict[str, Any]
-) -> dict[str, Any]:
-    """Returns the base model's config, updated for the fine-tuned model."""
-    config = parse_without_code(original)
-    source = "the original `config.json`"
-    _check_settings(model, parse_settings(config, source), source)
-    config["architectures"] = generated["architectures"]  # the original may lack a head
-    max_positions = config.get("max_position_embeddings")
-    if isinstance(max_positions, int) and max_positions < model.context:
-        config["max_position_embeddings"] = model.context
-    return config
 
 
 def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path) -> None:

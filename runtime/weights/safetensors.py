@@ -70,10 +70,15 @@ def read_tensors(path: Path) -> Tensors:
     """
     if not path.is_dir():
         return _read_file(path)
-    if not (path / INDEX_FILE).exists():
+    index_path = path / INDEX_FILE
+    if not index_path.exists():
         return _read_file(path / SINGLE_FILE)
-    file_by_tensor = _read_index(path / INDEX_FILE)
-    file_names = sorted(set(file_by_tensor.values()))
+    with as_data_error(f"{index_path} is corrupt", READ_ERRORS):
+        file_by_tensor = parse_json(index_path.read_bytes())["weight_map"]
+        file_names = sorted({check_type(str, name) for name in file_by_tensor.values()})
+    # A downloaded index is untrusted, so allow only plain file names.
+    if any(Path(name).name != name for name in file_names):
+        raise DataError(f"{index_path} refers to files outside its directory")
     files = {file_name: _read_file(path / file_name) for file_name in file_names}
     # Keep tensors that the index omits, so that callers can report unexpected ones.
     tensors = dict(ChainMap(*files.values()))
@@ -86,17 +91,6 @@ def read_tensors(path: Path) -> Tensors:
             )
         tensors[name] = files[file_name][name]
     return tensors
-
-
-def _read_index(path: Path) -> dict[str, str]:
-    """Returns the file name of each tensor of a multi-file checkpoint."""
-    with as_data_error(f"{path} is corrupt", READ_ERRORS):
-        weight_map = parse_json(path.read_bytes())["weight_map"]
-        index = {name: check_type(str, file) for name, file in weight_map.items()}
-    # A downloaded index is untrusted, so allow only plain file names.
-    if any(Path(file).name != file for file in index.values()):
-        raise DataError(f"{path} refers to files outside its directory")
-    return index
 
 
 def _read_file(path: Path) -> Tensors:

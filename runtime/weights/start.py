@@ -1,7 +1,7 @@
 """Initializes a model from pretrained weights instead of random values.
 
 Loading has two steps, so that no device needs to hold the full model. The task's jitted
-`init` first creates correctly sharded placeholders. Its `start` hook, which runs
+`init` first creates correctly sharded placeholders. Its `load_weights` hook, which runs
 outside `jit`, then replaces each placeholder, with every device reading only its shard
 from the memory-mapped file.
 """
@@ -101,7 +101,7 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
 def _replace_initial_values(
     task: Task, tensors: Mapping[str, LazyTensor], source: str
 ) -> Task:
-    """Returns a task whose `init` and `start` load the given tensors.
+    """Returns a task whose `init` and `load_weights` load the given tensors.
 
     Args:
         task: Task with random initialization.
@@ -115,27 +115,25 @@ def _replace_initial_values(
         if name in tensors or not is_adapter_param(name)
     }
     _check_tensors(slots, tensors, source)
-
-    replaced = {slot.path for slot in slots.values()}
+    stored = _stack_blocks(slots, tensors)
 
     def init(key: jax.Array) -> Params:
         """Initializes the model, with placeholders for the pretrained parameters."""
         # Returning zeros lets XLA eliminate the random initialization of replaced
         # parameters, which takes minutes for a large model.
         flat = flatten_mapping(task.init(key))
-        for path, value in flat.items():
-            if path in replaced:
-                flat[path] = jnp.zeros_like(value)
-        return unflatten_mapping(flat)
+        zeros = {path: jnp.zeros_like(flat[path]) for path in flat if path in stored}
+        return unflatten_mapping(flat | zeros)
 
-    def start(initial: Params) -> Params:
+    def load_weights(initial: Params) -> Params:
         """Replaces the placeholders with the stored tensors, keeping shardings."""
         flat = flatten_mapping(initial)
-        for path, tensor in _stack_blocks(_find_slots(task, initial), tensors).items():
-            flat[path] = _load_sharded(tensor, like=flat[path])
+        for path, tensor in stored.items():
+            if path in flat:  # parameters and batch statistics are loaded separately
+                flat[path] = _load_sharded(tensor, like=flat[path])
         return unflatten_mapping(flat)
 
-    return task._replace(init=init, load_weights=start)
+    return task._replace(init=init, load_weights=load_weights)
 
 
 def _stack_blocks(
@@ -144,8 +142,7 @@ def _stack_blocks(
     """Returns each leaf's stored value, stacking the blocks of a pipeline."""
     values: dict[_LeafPath, LazyTensor] = {}
     blocks_by_path: dict[_LeafPath, dict[int, LazyTensor]] = {}
-    for name in sorted(slots.keys() & tensors.keys()):
-        slot = slots[name]
+    for name, slot in slots.items():
         if slot.block_index is None:
             values[slot.path] = tensors[name]
         else:

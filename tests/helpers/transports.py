@@ -66,6 +66,7 @@ def wait_for_loss(transport):
                 return {member: reason}
             case member, message:
                 heard.append((member, message))
+        return None
 
     return wait_until(find_loss), heard
 

@@ -184,12 +184,9 @@ class RoundCoordinator:
             return []
         arrived, self._arrived = self._arrived, {}
         self._wait_start = math.inf
-        if self._is_exchange_due:
-            return self._run_collectives([arrived[m] for m in self._group])
-        return self._finish_round(arrived, now)
-
-    def _run_collectives(self, contributions: Sequence[Message]) -> Replies:
-        """Answers the group's contributions, which are in rank order."""
+        if not self._is_exchange_due:
+            return self._finish_round(arrived, now)
+        contributions = [arrived[member] for member in self._group]
         if contributions[0].header["last"]:
             # After the last collective, a member's work survives the member's loss.
             self._commit_shards()
@@ -203,7 +200,7 @@ class RoundCoordinator:
         """Marks the group's shards as trained, and as missed by all other members."""
         for rank in self._roster.get_ranks(self._group):
             shard_ids = self._ledger.commit(rank)
-            for member in self._roster.all_except(self._group):
+            for member in self._roster.keys() - self._group:
                 self._missed_shards[member] += shard_ids
 
     def _finish_round(self, reports: dict[int, Message], now: float) -> Replies:
@@ -275,29 +272,27 @@ class RoundCoordinator:
         self._state_sources |= dict.fromkeys(receivers, leader)
         self._log_round(shard_ids, leader, receivers)
 
-        instructions = {m: self._make_instruction(m, shard_ids) for m in members}
-        messages = {m: encode_instruction(instructions[m]) for m in members}
-        leader_instruction = replace(
-            instructions[leader],
+        leader_duties = replace(
+            self._round,
             sends_state=bool(receivers),
             evaluates=crosses_multiple(previous.step, step, train.evaluate),
             saves=crosses_multiple(previous.step, step, train.checkpoint),
         )
-        messages[leader] = encode_instruction(leader_instruction, mean)
+        replies = {}
+        for member in members:
+            is_leader = member == leader
+            instruction = replace(
+                leader_duties if is_leader else self._round,
+                # A straggler that is not awaited still needs a group that contains it.
+                group=tuple(sorted({*self._round.group, roster[member]})),
+                rank=roster[member],
+                shard_ids=shard_ids[roster[member]],
+                receives_state=member in receivers,
+            )
+            replies[member] = encode_instruction(instruction, mean if is_leader else ())
         # Late members that have already contributed must do so again for this group.
         contributors = (self._late & self._blocked).difference(self._state_sources)
-        return self._reply(messages.items()) + self._regroup(sorted(contributors))
-
-    def _make_instruction(self, member: int, shard_ids: ShardIdsByRank) -> Instruction:
-        rank = self._roster[member]
-        return replace(
-            self._round,
-            # A straggler that is not awaited still needs a group that contains it.
-            group=tuple(sorted({*self._round.group, rank})),
-            rank=rank,
-            shard_ids=shard_ids[rank],
-            receives_state=member in self._state_sources,
-        )
+        return self._reply(replies.items()) + self._regroup(sorted(contributors))
 
     def _log_round(
         self, shard_ids: ShardIdsByRank, leader: int, receivers: list[int]
@@ -327,7 +322,7 @@ class RoundCoordinator:
             awaited = {*self._stragglers.select_awaited(members), *self._late}
             if len(awaited) < self._config.min_group_size:
                 awaited = set(self._roster)
-                self._late = self._roster.all_except(members)
+                self._late = self._roster.keys() - members
             self._group = self._roster.sort_by_rank(awaited)
 
     def _instruct_finisher(self) -> Replies:
@@ -344,7 +339,7 @@ class RoundCoordinator:
         is_too_small = are_all_late or len(members) < self._config.min_group_size
         if self._is_exchange_due and is_too_small:
             # Wait for the stragglers after all.
-            self._late |= self._roster.all_except(members)
+            self._late |= self._roster.keys() - members
             members = self._roster.sort_by_rank(self._roster)
             waiting += self._deferred
             self._deferred = []

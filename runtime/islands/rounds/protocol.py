@@ -15,14 +15,14 @@ Any reply may be "rollback" instead. The member then discards its state and send
 """
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields
 
 import numpy as np
 
 from diamond.compiler.islands.collectives import Contribution, evaluate_collective
+from diamond.dsl.legality.sites import get_partition
 from diamond.dsl.vocabulary import Quorum, Scheme
 from diamond.dsl.vocabulary.members import find_outer_replicas
-from diamond.runtime.islands.ledger import has_partitioned_data
 from diamond.runtime.islands.messages import Array, Message
 
 # These values are stored in event logs, so changing them would break existing replays.
@@ -51,22 +51,19 @@ class RoundConfig:
     @property
     def min_group_size(self) -> int:
         """Smallest number of members that may exchange."""
-        if self.quorum is None:
-            return self.min_members
-        return min(self.min_members, self.quorum)
+        return min(self.min_members, self.quorum or self.num_ranks)
 
 
 def make_round_config(scheme: Scheme, min_members: int) -> RoundConfig:
     """Reads the round settings from the outermost axis of `scheme`."""
-    config = RoundConfig(
-        scheme.mesh[0].size, min_members, is_partitioned=has_partitioned_data(scheme)
-    )
     redundancy = find_outer_replicas(scheme).redundancy
-    if isinstance(redundancy, Quorum):
-        return replace(
-            config, quorum=redundancy.members, grace_seconds=redundancy.grace
-        )
-    return config
+    return RoundConfig(
+        scheme.mesh[0].size,
+        min_members,
+        quorum=redundancy.members if isinstance(redundancy, Quorum) else None,
+        grace_seconds=redundancy.grace if isinstance(redundancy, Quorum) else 0.0,
+        is_partitioned=get_partition(scheme) is not None,
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,19 +66,14 @@ def _find_names(
 ) -> set[str]:
     """Returns the checkpoint names of `axis`'s arrays inside `fields` or `types`."""
     keys = {jax.tree_util.GetAttrKey(field) for field in fields}
-
-    def mark_matches(path: jax.tree_util.KeyPath[Any], node: Any) -> Any:
-        is_match = isinstance(node, types) or not keys.isdisjoint(path)
-        return jax.tree.map(lambda _: is_match, node)
-
-    mask = jax.tree.map_with_path(
-        mark_matches, state, is_leaf=lambda node: isinstance(node, types)
+    # None is an empty pytree, so only the matching arrays remain.
+    matches = jax.tree.map_with_path(
+        lambda path, x: x if isinstance(x, types) or keys.intersection(path) else None,
+        state,
+        is_leaf=lambda x: isinstance(x, types),
     )
-    return {
-        name
-        for name, is_match in leaves.name_leaves(mask).items()
-        if is_match and name.startswith((f"rules/{axis}.", f"mixers/{axis}."))
-    }
+    prefixes = f"rules/{axis}.", f"mixers/{axis}."
+    return {name for name in leaves.name_leaves(matches) if name.startswith(prefixes)}
 
 
 def _zero_arrays(state: State, names: set[str]) -> State:

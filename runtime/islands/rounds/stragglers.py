@@ -6,8 +6,10 @@ let one slow member throttle the run. `RoundCoordinator` therefore times recent 
 and does not wait for members that would miss the timeout anyway.
 """
 
+import math
 from collections import deque
 from collections.abc import Sequence
+from itertools import pairwise
 from statistics import median
 
 ROUND_WINDOW = 9  # number of recent round durations that set the timeout
@@ -33,23 +35,19 @@ class StragglerPolicy:
 
     def __init__(self, quorum: int | None, grace_seconds: float) -> None:
         self._quorum, self._grace_seconds = quorum, grace_seconds
-        self._last_start: float | None = None
-        self._round_durations: deque[float] = deque(maxlen=ROUND_WINDOW)
+        self._round_starts: deque[float] = deque(maxlen=ROUND_WINDOW + 1)
         self._start_times: dict[int, float] = {}
         self._member_durations: dict[int, deque[float]] = {}
 
     @property
     def timeout(self) -> float:
         """A quorum's wait: the median round duration, capped at `grace_seconds`."""
-        if not self._round_durations:
-            return self._grace_seconds
-        return min(self._grace_seconds, median(self._round_durations))
+        durations = [end - start for start, end in pairwise(self._round_starts)]
+        return min(self._grace_seconds, median(durations) if durations else math.inf)
 
     def start_round(self, members: Sequence[int], now: float) -> None:
         """Records that `members` start training a new round."""
-        if self._last_start is not None:
-            self._round_durations.append(now - self._last_start)
-        self._last_start = now
+        self._round_starts.append(now)
         self._start_times |= dict.fromkeys(members, now)
 
     def record_arrival(self, member: int, now: float) -> None:

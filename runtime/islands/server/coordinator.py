@@ -125,10 +125,15 @@ class ServerCoordinator:
         previous_step = self.step
         is_training = previous_step < self._scheduler.final_step
         if is_training and self._pushes and self._scheduler.try_advance():
-            self._apply_pushes(previous_step)
+            # Sort by shard id, so that the sum does not depend on the order of arrival.
+            queued = [self._pushes.pop(shard_id) for shard_id in sorted(self._pushes)]
+            pushes = [push for push, _ in queued]
+            self._model.update(pushes, previous_step, self.step > previous_step)
+            losses = [[loss] for _, loss in queued]  # the log has one list per member
+            ranks = [push.rank for push in pushes]
+            self._log_event("met", step=self.step, losses=losses, places=ranks)
         ends_run = not self._has_ended and self.step >= self._scheduler.final_step
-        if ends_run:
-            self._has_ended = True
+        self._has_ended |= ends_run
         if ends_run or crosses_multiple(previous_step, self.step, train.checkpoint):
             self._model.save(self.step)
             self._log_event("saved", step=self.step)
@@ -185,13 +190,3 @@ class ServerCoordinator:
             versions=assignment.versions,
             age=staleness,
         )
-
-    def _apply_pushes(self, step: int) -> None:
-        """Turns the queued pushes into one update, which belongs to `step`."""
-        # Sort by shard id, so that the sum does not depend on the order of arrival.
-        queued = [self._pushes.pop(shard_id) for shard_id in sorted(self._pushes)]
-        pushes = [push for push, _ in queued]
-        self._model.update(pushes, step, ends_step=self.step > step)
-        losses = [[loss] for _, loss in queued]  # the log has one list per member
-        ranks = [push.rank for push in pushes]
-        self._log_event("met", step=self.step, losses=losses, places=ranks)

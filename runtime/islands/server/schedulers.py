@@ -6,8 +6,10 @@ calls it and moves the actual data. With K shards per global batch, shard id K t
 denotes shard i of batch t.
 """
 
+from dataclasses import dataclass, field
 from typing import Protocol
 
+from diamond.dsl.legality.sites import get_partition
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Hogwild,
@@ -16,7 +18,7 @@ from diamond.dsl.vocabulary import (
     StaleSynchronous,
     members,
 )
-from diamond.runtime.islands.ledger import ShardLedger, has_partitioned_data
+from diamond.runtime.islands.ledger import ShardLedger
 
 
 class Scheduler(Protocol):
@@ -123,18 +125,20 @@ class AsyncScheduler:
         return self._max_lead is not None and lead > self._max_lead
 
 
+@dataclass
 class SyncScheduler:
     """Makes one update per global batch: `synchronous`, optionally `coded`.
 
-    Args:
-        steps: Range of steps to train.
+    Attributes:
+        version: Number of completed steps.
+        final_step: Step at which the run ends.
         num_shards: Number of distinct shards per global batch.
         ranks_per_shard: Number of adjacent ranks that compute the same shard.
         num_backups: Number of shards per batch that are skipped instead of awaited.
         is_partitioned: Whether a shard's data is private to its rank.
 
     Example:
-        >>> scheduler = SyncScheduler(range(10), num_shards=2, num_backups=1)
+        >>> scheduler = SyncScheduler(0, final_step=10, num_shards=2, num_backups=1)
         >>> scheduler.assign(0), scheduler.assign(1)
         (0, 1)
         >>> scheduler.accept(1, version=0), scheduler.try_advance()
@@ -143,23 +147,16 @@ class SyncScheduler:
         False
     """
 
+    version: int
+    final_step: int
+    num_shards: int
+    ranks_per_shard: int = 1
+    num_backups: int = 0
+    is_partitioned: bool = False
     updates_per_step = 1
-
-    def __init__(
-        self,
-        steps: range,
-        num_shards: int,
-        ranks_per_shard: int = 1,
-        num_backups: int = 0,
-        *,
-        is_partitioned: bool = False,
-    ) -> None:
-        self.version, self.final_step = steps.start, steps.stop
-        self._num_shards, self._ranks_per_shard = num_shards, ranks_per_shard
-        self._num_backups, self._is_partitioned = num_backups, is_partitioned
-        self._assigned: dict[int, int] = {}  # rank -> shard index in this batch
-        self._pushed: set[int] = set()  # accepted shard indices of this batch
-        self._live_ranks: set[int] = set()  # ranks with a live member
+    _assigned: dict[int, int] = field(default_factory=dict)  # rank -> shard index
+    _pushed: set[int] = field(default_factory=set)  # this batch's accepted shards
+    _live_ranks: set[int] = field(default_factory=set)
 
     def add_rank(self, rank: int) -> None:
         """Registers a new member at `rank`."""
@@ -167,17 +164,17 @@ class SyncScheduler:
 
     def assign(self, rank: int) -> int | None:
         """Returns a missing shard of the current batch that `rank` should compute."""
-        candidates = [rank // self._ranks_per_shard]
-        if not self._is_partitioned:
+        candidates = [rank // self.ranks_per_shard]
+        if not self.is_partitioned:
             # After its default shard, a member takes over shards of lost members.
-            covered = {r // self._ranks_per_shard for r in self._live_ranks}
+            covered = {r // self.ranks_per_shard for r in self._live_ranks}
             covered.update(self._assigned.values())
-            candidates += [s for s in range(self._num_shards) if s not in covered]
+            candidates += [s for s in range(self.num_shards) if s not in covered]
         shard = next((s for s in candidates if s not in self._pushed), None)
         if shard is None or self.version >= self.final_step:
             return None
         self._assigned[rank] = shard
-        return self.version * self._num_shards + shard
+        return self.version * self.num_shards + shard
 
     def accept(self, rank: int, version: int) -> bool:
         """Accepts the first push for each shard of the current batch."""
@@ -191,9 +188,9 @@ class SyncScheduler:
 
     def try_advance(self) -> bool:
         """Moves to the next batch if enough shards have been pushed."""
-        has_enough = len(self._pushed) >= self._num_shards - self._num_backups
+        has_enough = len(self._pushed) >= self.num_shards - self.num_backups
         # No member can take over the private shard of an absent rank, so it is skipped.
-        is_exhausted = self._is_partitioned and self._live_ranks.issubset(self._pushed)
+        is_exhausted = self.is_partitioned and self._live_ranks.issubset(self._pushed)
         if not (has_enough or is_exhausted):
             return False
         self.version += 1
@@ -218,18 +215,20 @@ def make_scheduler(scheme: Scheme, start_step: int) -> Scheduler:
     num_ranks = scheme.mesh[0].size
     # A checkpoint can be past the end if the user has since lowered `train.steps`.
     num_steps = max(scheme.train.steps, start_step)
-    is_partitioned = has_partitioned_data(scheme)
+    is_partitioned = get_partition(scheme) is not None
     ledger = ShardLedger(
         num_ranks, num_steps, start_step, is_partitioned=is_partitioned
     )
-    rule, server = replicas.consistency, replicas.centralization
-    if isinstance(rule, Asynchronous | Hogwild):
-        return AsyncScheduler(ledger, num_ranks, max_staleness=rule.max_staleness)
-    if isinstance(rule, StaleSynchronous):
-        return AsyncScheduler(ledger, num_ranks, max_lead=rule.bound)
+    match replicas.consistency:
+        case Asynchronous(max_staleness=limit) | Hogwild(max_staleness=limit):
+            return AsyncScheduler(ledger, num_ranks, max_staleness=limit)
+        case StaleSynchronous(bound=bound):
+            return AsyncScheduler(ledger, num_ranks, max_lead=bound)
+    server = replicas.centralization
     num_shards = members.count_batch_shards(scheme)
     return SyncScheduler(
-        range(start_step, num_steps),
+        start_step,
+        num_steps,
         num_shards,
         ranks_per_shard=num_ranks // num_shards,
         num_backups=server.backup if isinstance(server, ParameterServer) else 0,

@@ -17,7 +17,7 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 
-from diamond.runtime.devices import LOCAL_DEVICES_ENV
+from diamond.runtime.devices import assign_devices
 from diamond.runtime.islands.messages import Message, encode_message, receive_message
 from diamond.runtime.islands.transports.interface import Inbox, ListenerTransport
 from diamond.runtime.supervisor.blame import describe_exit
@@ -184,18 +184,16 @@ class ProcessTransport(ListenerTransport):
         self._command = [sys.executable, *arguments]
         self._environment = dict(os.environ)
         self._devices_per_member, self._timeout = devices_per_member, timeout
-        self._first_devices: dict[int, int] = {}  # member -> start of its device range
+        self._slots: dict[int, int] = {}  # member -> index of its device range
 
     def start(self, member: int) -> None:
         """Spawns a member on the lowest range of devices that no live member uses."""
-        in_use = {self._first_devices[live_member] for live_member in self._listeners}
-        num_devices = self._devices_per_member
-        first = next(i for i in itertools.count(0, num_devices) if i not in in_use)
-        devices = ",".join(map(str, range(first, first + num_devices)))
-        environment = {**self._environment, LOCAL_DEVICES_ENV: devices}
+        in_use = {self._slots[live_member] for live_member in self._listeners}
+        slot = next(i for i in itertools.count() if i not in in_use)
+        environment = self._environment | assign_devices(slot, self._devices_per_member)
         listener = _ProcessListener(
             member, self._command, environment, self._timeout, self._inbox
         )
         self._listeners[member] = listener
-        self._first_devices[member] = first
+        self._slots[member] = slot
         listener.start()

@@ -17,7 +17,6 @@ from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import ChildExitError, RunError, RunInterruptedError
 from diamond.runtime.lock import RESTART_LOCK, find_owner
 from diamond.runtime.processes.elastic import ElasticMesh
-from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
 from diamond.runtime.supervisor.supervise import Backoff
 from tests.helpers.launching import is_there
@@ -196,27 +195,18 @@ def test_one_that_is_asked_to_stop_ends_the_run(tmp_path, starts, monkeypatch):
 )
 def test_a_signal_is_passed_on(tmp_path, starts, monkeypatch, words, failure):
     monkeypatch.setenv("STUB", words)
-    monkeypatch.setattr(SignalCounter, "listen", asking(starts))
+    threading.Thread(target=terminate_when_ready, args=[starts], daemon=True).start()
     expected = pytest.raises(failure) if failure else contextlib.nullcontext()
     with expected:
         launched(tmp_path)
     none_is_left(starts, 2)
 
 
-def asking(starts):
-    """Returns how to enter signals so that SIGTERM comes once all are ready."""
-    enter = SignalCounter.listen
-
-    def send():
-        while len(list(starts.glob("ready-*"))) < 2:
-            time.sleep(0.02)
-        os.kill(os.getpid(), signal.SIGTERM)
-
-    def entered(self):
-        threading.Thread(target=send, daemon=True).start()
-        return enter(self)
-
-    return entered
+def terminate_when_ready(starts):
+    """Sends SIGTERM to the supervisor once all its workers are ready."""
+    while len(list(starts.glob("ready-*"))) < 2:
+        time.sleep(0.02)
+    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def test_one_that_freezes_is_named(tmp_path, starts, monkeypatch):

@@ -9,7 +9,6 @@ from diamond.runtime.cli.run import run
 from diamond.runtime.supervisor.templates import (
     TEMPLATES,
     SchedulerJob,
-    render_job_file,
 )
 
 JOB = SchedulerJob(
@@ -19,16 +18,14 @@ JOB = SchedulerJob(
 
 @pytest.mark.parametrize("scheduler", ["slurm", "mpi"])
 def test_the_shell_takes_it(scheduler):
-    text = render_job_file(scheduler, JOB)
+    text = TEMPLATES[scheduler](JOB)
     subprocess.run(["bash", "-n"], input=text, text=True, check=True)
     assert "diamondc run 'my runs/a.diamond' --out runs/a" in text
     assert "JAX_LOCAL_DEVICE_IDS=0,1" in text
 
 
 def test_jobs_on_one_host_do_not_share_a_port():
-    line = next(
-        line for line in render_job_file("mpi", JOB).splitlines() if "$(host" in line
-    )
+    line = next(line for line in TEMPLATES["mpi"](JOB).splitlines() if "$(host" in line)
     told = subprocess.run(
         ["bash", "-c", f"for _ in 1 2 3 4; do echo {line}; done"],
         capture_output=True,
@@ -41,14 +38,14 @@ def test_jobs_on_one_host_do_not_share_a_port():
 
 
 def test_slurm_has_a_task_a_host():
-    text = render_job_file("slurm", JOB)
+    text = TEMPLATES["slurm"](JOB)
     assert "#SBATCH --nodes=4\n#SBATCH --ntasks-per-node=1\n" in text
     directives = [line for line in text.splitlines() if line.startswith("#SBATCH")]
     assert all("=" in line or line.endswith("--requeue") for line in directives)
 
 
 def test_kubernetes_has_a_pod_a_host():
-    text = render_job_file("k8s", JOB)
+    text = TEMPLATES["k8s"](JOB)
     assert "completions: 4\n  parallelism: 4\n  completionMode: Indexed" in text
     assert '"--coordinator=two-sites-0.two-sites:29500"' in text
     assert '- "x=\\"y\\""' in text
@@ -57,7 +54,7 @@ def test_kubernetes_has_a_pod_a_host():
 @pytest.mark.parametrize("scheduler", TEMPLATES)
 def test_every_option_of_a_template_is_one_of_run(scheduler):
     known = {name for each in run.params for name in each.opts}
-    text = render_job_file(scheduler, SchedulerJob("a", ("a.diamond",), 2, 1))
+    text = TEMPLATES[scheduler](SchedulerJob("a", ("a.diamond",), 2, 1))
     for name in ("--coordinator", "--num-processes", "--process-id"):
         assert name in known
         assert scheduler != "k8s" or name in text
@@ -69,4 +66,4 @@ def test_the_page_shows_what_is_printed(scheduler):
     job = SchedulerJob(
         "two_sites", ("two_sites.diamond", "--out", "runs/two_sites"), 2, 4
     )
-    assert f"\n{render_job_file(scheduler, job)}```" in page
+    assert f"\n{TEMPLATES[scheduler](job)}```" in page

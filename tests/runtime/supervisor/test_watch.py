@@ -4,7 +4,6 @@ import signal
 
 import pytest
 
-from diamond.runtime.stop_signals import SignalCounter
 from diamond.runtime.supervisor.blame import PAUSED, WorkerStatus
 from diamond.runtime.supervisor.watch import WorkerMonitor
 
@@ -51,7 +50,7 @@ class Fake:
 )
 def test_a_pause_that_does_not_end_has_one_to_blame(silent, heartbeat, patience, text):
     process = Fake(silent=silent)
-    monitor = WorkerMonitor([process], SignalCounter(), heartbeat, patience)
+    monitor = WorkerMonitor([process], [], heartbeat, patience)
     cause = monitor.watch(pause_after=0.01)
     assert process.got == [signal.SIGTERM]
     assert cause.text == text
@@ -60,11 +59,11 @@ def test_a_pause_that_does_not_end_has_one_to_blame(silent, heartbeat, patience,
 
 @pytest.mark.parametrize("times", [0, 1, 2])
 def test_the_first_signal_in_a_pause_does_not_interrupt_what_saves(times, capsys):
-    signals = SignalCounter()
+    signals = []
 
     def interrupt():
         for _ in range(times):
-            signals._handle(signal.SIGINT, None)
+            signals.append(signal.SIGINT)
 
     process = Fake(looks=2, on_asked=interrupt)
     monitor = WorkerMonitor([process], signals, heartbeat_timeout=30)
