@@ -99,7 +99,7 @@ class StrategyTraffic:
 
     name: str
     axis: str
-    messages: tuple[Message, ...]
+    messages: tuple[Message, ...] = ()
     stages: tuple[int, ...] = ()
     by_partitioner: bool = False
 

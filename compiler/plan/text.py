@@ -15,13 +15,11 @@ Both directions go through the plain dicts and lists of `plan_to_data`.
 import dataclasses
 import json
 import typing
-from typing import Any, TypeVar
+from typing import Any
 
-from diamond.compiler.plan import Agreement, Exchange, Plan
+from diamond.compiler.plan import Plan
 from diamond.dsl.emit import parse_term
 from diamond.dsl.syntax.printer import format_term
-
-Node = TypeVar("Node")
 
 # Maps each field that holds child nodes to the keyword that starts a child's line.
 _KEYWORD_BY_FIELD = {
@@ -37,12 +35,6 @@ _KEYWORD_BY_FIELD = {
     "equations": "equation",
 }
 _FIELD_BY_KEYWORD = {keyword: field for field, keyword in _KEYWORD_BY_FIELD.items()}
-# An empty child list leaves no trace in the text, so the parser creates these up front.
-_CHILD_FIELDS = {
-    "plan": [field for field in _KEYWORD_BY_FIELD if field != "messages"],
-    "traffic": ["messages"],
-    "exchange": ["messages"],
-}
 # Fields that are serialized in Diamond source syntax, e.g. "local(every = 8)".
 _TERM_FIELDS = ("centralization", "consistency", "compression", "strategy", "optimizer")
 
@@ -68,24 +60,18 @@ def parse_plan(text: str) -> Plan:
         >>> parse_plan(format_plan(plan)) == plan
         True
     """
-    root: dict[str, Any] = {}
     ancestors: list[dict[str, Any]] = []
     for line_number, line in enumerate(text.splitlines(), start=1):
         if not line.strip():
             continue
         depth = (len(line) - len(line.lstrip())) // 2
         keyword, data = _parse_line(line.strip(), line_number)
-        # Keep only the ancestors of this line, leaving its parent on top.
-        del ancestors[depth:]
-        if not ancestors and keyword == "plan":
-            root = data
-        elif ancestors and len(ancestors) == depth and keyword in _FIELD_BY_KEYWORD:
-            child = data["text"] if keyword == "equation" else data
-            ancestors[-1][_FIELD_BY_KEYWORD[keyword]].append(child)
-        else:
+        if keyword in _FIELD_BY_KEYWORD and 0 < depth <= len(ancestors):
+            ancestors[depth - 1].setdefault(_FIELD_BY_KEYWORD[keyword], []).append(data)
+        elif keyword != "plan" or ancestors:
             raise ValueError(f"line {line_number}: `{keyword}` is not allowed here")
-        ancestors.append(data)
-    return plan_from_data(root)
+        ancestors[depth:] = [data]
+    return plan_from_data(ancestors[0] if ancestors else {})
 
 
 def _format_node(keyword: str, data: dict[str, Any], depth: int) -> list[str]:
@@ -106,7 +92,7 @@ def _format_node(keyword: str, data: dict[str, Any], depth: int) -> list[str]:
 def _parse_line(line: str, line_number: int) -> tuple[str, dict[str, Any]]:
     """Splits an unindented line into its keyword and its decoded fields."""
     keyword, _, unparsed = line.partition(" ")
-    data: dict[str, Any] = {field: [] for field in _CHILD_FIELDS.get(keyword, ())}
+    data: dict[str, Any] = {}
     decoder = json.JSONDecoder()
     while unparsed:
         name, _, unparsed = unparsed.partition("=")
@@ -138,13 +124,11 @@ def plan_from_data(data: dict[str, Any]) -> Plan:
         ValueError: If a field is missing, unknown or has the wrong structure.
     """
     try:
-        agreements = tuple(_make_node(Agreement, node) for node in data["agreements"])
-        exchanges = tuple(
-            _make_node(Exchange, {**node, "agreement": agreements[node["agreement"]]})
-            for node in data["exchanges"]
-        )
-        nodes = {"agreements": agreements, "exchanges": exchanges}
-        return _make_node(Plan, {**data, **nodes})
+        exchanges = [
+            {**exchange, "agreement": data["agreements"][exchange["agreement"]]}
+            for exchange in data.get("exchanges", ())
+        ]
+        return typing.cast(Plan, _from_data(Plan, {**data, "exchanges": exchanges}))
     except (KeyError, TypeError, IndexError, AttributeError) as error:
         raise ValueError(f"not a plan: {error}") from error
 
@@ -164,27 +148,21 @@ def _to_data(value: Any) -> Any:
     }
 
 
-def _make_node(cls: type[Node], data: dict[str, Any]) -> Node:
-    """Instantiates the dataclass `cls`, decoding each field by its type hint."""
-    hints = typing.get_type_hints(cls)
+def _from_data(cls: Any, data: Any) -> Any:
+    """Inverts `_to_data` for a value that is annotated as `cls`."""
+    if typing.get_origin(cls) is tuple:
+        return tuple(_from_data(typing.get_args(cls)[0], child) for child in data)
+    if not isinstance(data, dict):
+        return data
+    if cls is str and data.keys() == {"text"}:  # An equation, see `_format_node`.
+        return data["text"]
+    types = {field.name: field.type for field in dataclasses.fields(cls)}
     fields = {}
     for name, value in data.items():
-        if name not in hints:
+        if name not in types:
             raise ValueError(f"{cls.__name__} has no field {name}")
-        fields[name] = _decode_field(name, hints[name], value)
+        if name in _TERM_FIELDS and value is not None:
+            fields[name] = parse_term(name, value)
+        else:
+            fields[name] = _from_data(types[name], value)
     return cls(**fields)
-
-
-def _decode_field(name: str, hint: Any, value: Any) -> Any:
-    """Inverts `_to_data` for the field `name`, which is annotated as `hint`."""
-    if name in _TERM_FIELDS:
-        return None if value is None else parse_term(name, value)
-    if typing.get_origin(hint) is not tuple:
-        return value
-    child_cls: Any = typing.get_args(hint)[0]
-    children = (tuple(child) if isinstance(child, list) else child for child in value)
-    # Agreements and exchanges arrive already decoded from `plan_from_data`.
-    return tuple(
-        _make_node(child_cls, child) if isinstance(child, dict) else child
-        for child in children
-    )

@@ -16,6 +16,7 @@ from tests.compiler.programs import program_of, scheme_over
 from tests.helpers.schemes import catalogue
 
 PLANS = [program_of(scheme).plan for scheme in catalogue()]
+EMPTY = 'plan name="a" steps=1 batch=1 precision="fp32"\n'
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.name)
@@ -47,6 +48,9 @@ def test_the_seed_and_who_sends_to_whom_read_back() -> None:
         ("plan nonsense=1", "no field nonsense"),
         ('plan name="a"', "not a plan"),
         ('plan name="a"\n      message elements=1', "line 2"),
+        (f"{EMPTY}  message elements=1", "Plan has no field messages"),
+        (f"{EMPTY}  equation", "not a plan"),
+        (EMPTY + EMPTY, "line 2: `plan` is not allowed here"),
     ],
 )
 def test_what_is_no_plan_is_refused(text, message) -> None:
