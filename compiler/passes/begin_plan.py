@@ -1,19 +1,17 @@
 """Builds the initial plan that the compiler passes refine.
 
-The plan (Diamond's intermediate representation) starts as a direct transcription of two
-inputs: the scheme, which is the user's declaration of the training setup, and the
-shapes obtained by tracing the model and optimizer. Later passes add the replica
-exchanges, the memory estimate and the equations.
+The plan (Diamond's intermediate representation) starts as a direct transcription of the
+scheme, which is the user's declaration of the training setup. Tracing the model and
+optimizer adds their shapes. Later passes add the replica exchanges, the memory estimate
+and the equations.
 """
 
 from itertools import chain
-from typing import NamedTuple
 
-from diamond.compiler.plan import MeshAxis, Plan, StrategyTraffic, TensorSpec
+from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.sites import find_site_axis
 from diamond.dsl.legality.timeline import (
-    MODE_CLAUSES,
     iter_segments,
     iter_strategies,
     sort_replicas,
@@ -21,56 +19,31 @@ from diamond.dsl.legality.timeline import (
 from diamond.dsl.vocabulary import Coded, Ensemble, Quorum, Scheme
 
 
-class TaskShapes(NamedTuple):
-    """The results of abstractly tracing a task (model, loss and optimizer).
+def begin_plan(
+    scheme: Scheme, batch_size: int, site_examples: tuple[int, ...] = ()
+) -> Plan:
+    """Returns a plan with the settings, axes and agreements of a scheme.
 
-    Attributes:
-        tensors: Parameters with their shardings, in pytree leaf order.
-        traffic: Collectives issued by parallelism strategies such as ZeRO.
-        has_user_optimizer: Whether an optax object replaces the declared optimizer.
-        optimizer_tensors: Arrays of one device's optimizer state, in leaf order. With a
-            parameter server, they cover only the shard that the device owns.
-        optimizer_bytes: Total size of those arrays.
+    Args:
+        scheme: A scheme that has passed the legality checks.
         batch_size: Global batch size.
-        batch_bytes: Size of one device's batch shard.
-        variables: Non-trainable model state, such as batch statistics.
         site_examples: Dataset size of each site (index along the outermost replica
             axis). Empty unless the data is partitioned.
     """
-
-    tensors: tuple[TensorSpec, ...]
-    traffic: tuple[StrategyTraffic, ...]
-    has_user_optimizer: bool
-    optimizer_tensors: tuple[TensorSpec, ...]
-    optimizer_bytes: int
-    batch_size: int
-    batch_bytes: int
-    variables: tuple[TensorSpec, ...] = ()
-    site_examples: tuple[int, ...] = ()
-
-
-def begin_plan(scheme: Scheme, shapes: TaskShapes) -> Plan:
-    """Returns a plan whose `exchanges`, `memory` and `equations` are still empty."""
     average = scheme.train.average
     # Use mesh order, so that the plan is independent of the order of declarations.
     schedules = [merge_schedules(block) for block in sort_replicas(scheme)]
     return Plan(
         name=scheme.name,
         steps=scheme.train.steps,
-        batch=shapes.batch_size,
+        batch=batch_size,
         precision=scheme.train.precision,
         accumulate=scheme.train.accumulate,
         remat=scheme.train.remat,
         clip=scheme.train.clip,
         average_decay=None if average is None else average.decay,
-        optimizer=None if shapes.has_user_optimizer else scheme.train.optimizer,
-        optimizer_tensors=shapes.optimizer_tensors,
-        optimizer_bytes=shapes.optimizer_bytes,
-        batch_bytes=shapes.batch_bytes,
-        axes=make_mesh_axes(scheme, shapes.site_examples),
-        tensors=shapes.tensors,
-        variables=shapes.variables,
-        traffic=shapes.traffic,
+        optimizer=scheme.train.optimizer,
+        axes=make_mesh_axes(scheme, site_examples),
         agreements=tuple(chain.from_iterable(schedules)),
         seed=scheme.train.seed,
     )
@@ -107,7 +80,7 @@ def make_mesh_axes(
     }
     # An axis is loose if its replicas may diverge in any phase of the run, because the
     # layout of the training state is fixed for the entire run.
-    segments = iter_segments(scheme, *MODE_CLAUSES)
+    segments = iter_segments(scheme)
     loose_axes = {segment.axis for segment in segments if segment.is_loose}
     # The members of an ensemble never exchange anything.
     loose_axes |= {axis.name for axis, _ in iter_strategies(scheme, Ensemble)}

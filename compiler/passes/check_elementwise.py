@@ -11,7 +11,8 @@ must be elementwise and compute the same expression.
 
 import re
 from collections import defaultdict
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from typing import Any
 
 import jax
 import optax
@@ -26,53 +27,12 @@ from diamond.compiler.passes.analyze_optimizer import (
     ElementwiseAnalyzer,
 )
 
-_GLOBAL = "global"  # Labels the state that belongs to no parameter.
+_GLOBAL = "global"  # Labels the state that belongs to no parameter, e.g. a count.
 _STATE_SHAPE_MISMATCH = "its state arrays differ in shape from the parameters"
 
 
 class NotElementwiseError(ValueError):
     """An optimizer is not elementwise. The message gives the reason."""
-
-
-class _StateArray(NamedTuple):
-    """One leaf of an optimizer state.
-
-    Attributes:
-        name: Key path without the trailing parameter path, e.g. `[0].mu`.
-        param_index: Leaf index of the associated parameter, or None for global state
-            such as the step count.
-        shape: Array shape.
-    """
-
-    name: str
-    param_index: int | None
-    shape: tuple[int, ...]
-
-
-class _Wording(NamedTuple):
-    """The phrases of the error messages that depend on how parameters are sharded."""
-
-    clipping_fix: str
-    merged_params: str
-    alternative: str
-    changed_traits: str
-    mask_fix: str
-
-
-_SERVER_WORDING = _Wording(
-    clipping_fix="or `optax.clip`",
-    merged_params="all parameters",
-    alternative="`allreduce`",
-    changed_traits="names and dims",
-    mask_fix="use `allreduce`",
-)
-_STRATEGY_WORDING = _Wording(
-    clipping_fix="and `clip` of `train`",
-    merged_params="all blocks",
-    alternative="`zero`",
-    changed_traits="sizes",
-    mask_fix="select by name or `ndim` instead",
-)
 
 
 def check_elementwise(
@@ -104,20 +64,18 @@ def check_elementwise(
         >>> check_elementwise(optax.adam(0.1), full, shard, "`zero`")
     """
     has_server = isinstance(shards, list)
-    wording = _SERVER_WORDING if has_server else _STRATEGY_WORDING
     analyzer = ElementwiseAnalyzer()
     if is_stacked:
-        num_blocks = jax.tree.leaves(params[BLOCKS])[0].shape[0]
-        params = unstack_blocks(params, num_blocks)
-        shards = shards if has_server else unstack_blocks(shards, num_blocks)
+        params = unstack_blocks(params)
+        shards = shards if has_server else unstack_blocks(shards)
     cause = f"{strategy} gives each device a part of the parameters to update"
     try:
         fingerprints = fingerprint_updates(optimizer, params, analyzer)
     except NotElementwiseError as reason:
+        clipping = "or `optax.clip`" if has_server else "and `clip` of `train`"
         raise ValueError(
             f"{cause}, but this optimizer is not elementwise: {reason}; use one that "
-            f"is, such as `optax.adamw`, {wording.clipping_fix} instead of clipping by "
-            f"norm"
+            f"is, such as `optax.adamw`, {clipping} instead of clipping by norm"
         ) from None
 
     # A server concatenates all parameters, and a pipeline stacks the blocks. Parameters
@@ -132,10 +90,12 @@ def check_elementwise(
     for name, fingerprint in fingerprints.items():
         first = representatives.setdefault(get_group(name), name)
         if fingerprint != fingerprints[first]:
+            group = "all parameters" if has_server else "all blocks"
+            alternative = "`allreduce`" if has_server else "`zero`"
             raise ValueError(
-                f"{strategy} applies one update rule to {wording.merged_params}, but "
+                f"{strategy} applies one update rule to {group}, but "
                 f"this optimizer treats `{first}` and `{name}` differently, by a mask "
-                f"or by labels: treat them alike, or use {wording.alternative}"
+                f"or by labels: treat them alike, or use {alternative}"
             )
     try:
         # Even an elementwise optimizer may select its rule by name or shape.
@@ -146,9 +106,11 @@ def check_elementwise(
         fingerprint != fingerprints[representatives[get_group(name)]]
         for name, fingerprint in shard_fingerprints.items()
     ):
+        traits = "names and dims" if has_server else "sizes"
+        fix = "use `allreduce`" if has_server else "select by name or `ndim` instead"
         raise ValueError(
             f"{cause}, but this optimizer's mask or labeling depends on the "
-            f"{wording.changed_traits} of unsharded parameters: {wording.mask_fix}"
+            f"{traits} of unsharded parameters: {fix}"
         )
 
 
@@ -178,27 +140,11 @@ def fingerprint_updates(
         False
     """
     leaves = jax.tree.leaves_with_path(params)
-    shapes = [param.shape for _, param in leaves]
     init_jaxpr, state = jax.make_jaxpr(optimizer.init, return_shape=True)(params)
-    arrays = _list_state_arrays(state, params)
-    # Factored state such as Adafactor's row statistics would be computed from the local
-    # shard only, which is not a shard of the global statistic.
-    if any(
-        array.param_index is not None and array.shape != shapes[array.param_index]
-        for array in arrays
-    ):
-        raise NotElementwiseError(_STATE_SHAPE_MISMATCH)
     indices = range(len(leaves))
     param_values = [AbstractValue(analyzer.intern("parameter"), i) for i in indices]
     grad_values = [AbstractValue(analyzer.intern("gradient"), i) for i in indices]
-    state_values = [
-        AbstractValue(
-            analyzer.intern(array.name),
-            array.param_index,
-            is_uniform=array.param_index is None and array.shape == (),
-        )
-        for array in arrays
-    ]
+    state_values = list(_iter_state_values(state, params, analyzer))
     update_jaxpr = jax.make_jaxpr(optimizer.update)(params, state, params)
     init_outputs = analyzer.interpret(init_jaxpr, param_values)
     update_outputs = analyzer.interpret(
@@ -207,16 +153,21 @@ def fingerprint_updates(
 
     # A parameter's fingerprint covers its update, its state arrays, and the global
     # state, which is filed under the owner None.
-    owners = [array.param_index for array in arrays]
-    expr_ids: dict[int | None, list[str | int]] = defaultdict(list)
-    for array in arrays:
-        expr_ids[array.param_index].append(array.name)
+    owners = [value.param_index for value in state_values]
+    expr_ids: dict[int | None, list[int]] = defaultdict(list)
+    for value in state_values:
+        expr_ids[value.param_index].append(value.expr_id)
     # The flattened outputs are: initial state, updates, new state.
     results = zip(
         [*owners, *indices, *owners], [*init_outputs, *update_outputs], strict=True
     )
     for owner, value in results:
-        _check_output(value, owner)
+        if value.violation:
+            raise NotElementwiseError(value.violation)
+        if value.param_index not in (None, owner):
+            raise NotElementwiseError(MIXES_PARAMETERS)
+        if owner is not None and value.param_index is None and not value.is_uniform:
+            raise NotElementwiseError(DEPENDS_ON_POSITION)
         expr_ids[owner].append(value.expr_id)
     return {
         jax.tree_util.keystr(path, simple=True, separator="/"): analyzer.intern(
@@ -226,28 +177,24 @@ def fingerprint_updates(
     }
 
 
-def _check_output(value: AbstractValue, owner: int | None) -> None:
-    """Requires an output to be elementwise in the parameter with the index `owner`."""
-    if value.violation:
-        raise NotElementwiseError(value.violation)
-    if value.param_index not in (None, owner):
-        raise NotElementwiseError(MIXES_PARAMETERS)
-    if owner is not None and value.param_index is None and not value.is_uniform:
-        raise NotElementwiseError(DEPENDS_ON_POSITION)
-
-
-def _list_state_arrays(state: Any, params: Any) -> list[_StateArray]:
+def _iter_state_values(
+    state: Any, params: Any, analyzer: ElementwiseAnalyzer
+) -> Iterator[AbstractValue]:
     """Flattens an optimizer state and matches each leaf to its parameter."""
-    paths = [path for path, _ in jax.tree.leaves_with_path(params)]
-    indices = jax.tree.unflatten(jax.tree.structure(params), range(len(paths)))
+    param_leaves, treedef = jax.tree.flatten_with_path(params)
+    indices = jax.tree.unflatten(treedef, range(len(param_leaves)))
     owners = label_param_arrays(state, indices, _GLOBAL)
-    arrays = []
     leaves = jax.tree.leaves_with_path(state)
     for (path, array), index in zip(leaves, jax.tree.leaves(owners), strict=True):
         if index == _GLOBAL:
-            arrays.append(_StateArray(jax.tree_util.keystr(path), None, array.shape))
+            expr_id = analyzer.intern(jax.tree_util.keystr(path))
+            yield AbstractValue(expr_id, is_uniform=array.shape == ())
             continue
-        # Strip the parameter's path so that, e.g., all first moments share one name.
-        prefix = path[: len(path) - len(paths[index])]
-        arrays.append(_StateArray(jax.tree_util.keystr(prefix), index, array.shape))
-    return arrays
+        param_path, param = param_leaves[index]
+        # Factored state such as Adafactor's row statistics would be computed from the
+        # local shard only, which is not a shard of the global statistic.
+        if array.shape != param.shape:
+            raise NotElementwiseError(_STATE_SHAPE_MISMATCH)
+        # Strip the parameter's path so that, e.g., all first moments share one ID.
+        prefix = path[: len(path) - len(param_path)]
+        yield AbstractValue(analyzer.intern(jax.tree_util.keystr(prefix)), index)

@@ -11,7 +11,7 @@ counts of enclosing scans. Pipeline stages do different work and are counted sep
 
 import functools
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -20,14 +20,8 @@ from jax.sharding import PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs, make_abstract_mesh
 from diamond.compiler.exchange.wire import to_hlo_dtype
-from diamond.compiler.plan import (
-    CollectiveKind,
-    MeshAxis,
-    Message,
-    StrategyTraffic,
-    TensorSpec,
-    to_local_tensor,
-)
+from diamond.compiler.passes.route_exchanges import to_shapes
+from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
 from diamond.compiler.step.clipping import (
     clip_by_global_norm,
@@ -36,7 +30,6 @@ from diamond.compiler.step.clipping import (
 from diamond.compiler.step.replica_gradient import shard_model
 from diamond.compiler.step.task import Task
 from diamond.compiler.step.xla_partition import find_partition
-from diamond.dsl.vocabulary import Train
 
 # Maps each JAX primitive to the HLO collective that it lowers to.
 _HLO_NAMES: dict[str, CollectiveKind] = {
@@ -68,44 +61,40 @@ class _Collective(NamedTuple):
 
 
 def count_collectives(
-    axes: Sequence[MeshAxis],
-    tensors: Sequence[TensorSpec],
-    task: Task,
-    param_shapes: Any,
-    variables: Any,
-    batch_shapes: Any,
-    train: Train,
+    plan: Plan, task: Task, param_shapes: Any, variables: Any, batch_shapes: Any
 ) -> tuple[StrategyTraffic, ...]:
     """Traces one step and returns its collectives, grouped by axis and scope.
 
     Args:
-        axes: Mesh axes, outermost first.
-        tensors: Global parameter specs with their shardings.
+        plan: A plan whose `tensors` are already sharded.
         task: Model and loss as pure functions.
         param_shapes: Pytree of one device's parameter shapes, as stored between steps.
         variables: Shapes of non-trainable model state, such as batch statistics.
         batch_shapes: Shapes of one device's batch shard.
-        train: Supplies accumulation, rematerialization, precision, clipping and seed.
 
     Raises:
         ValueError: If XLA partitions the model but the loss needs explicit collectives.
     """
-    if not any(_may_communicate(axis, task) for axis in axes):
-        return ()
-    clip_collectives = (
-        [] if train.clip is None else _trace_clipping(axes, tensors, train.clip)
+    axes, tensors = plan.axes, plan.tensors
+    # Replicas only communicate inside the loss to sum loss weights, compute batch
+    # statistics or gather examples.
+    is_local = (
+        task.weighted_loss is None and task.variables is None and not task.gathers_batch
     )
+    if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
+        return ()
+    clip_collectives = [] if plan.clip is None else _trace_clipping(plan, plan.clip)
     partition = find_partition(axes, tensors, task)
     if partition is not None:
         # XLA's SPMD partitioner inserts the collectives during compilation, so there is
         # nothing to count here.
         _check_partitioned_loss(task, partition.axis)
         placeholder = StrategyTraffic(
-            partition.name, partition.axis, (), by_partitioner=True
+            partition.name, partition.axis, by_partitioner=True
         )
-        return (placeholder, *_group_traffic(axes, clip_collectives))
+        return (placeholder, *_group_traffic(plan, clip_collectives))
     model = shard_model(
-        axes, tensors, task, train.accumulate, train.remat, train.precision, train.seed
+        axes, tensors, task, plan.accumulate, plan.remat, plan.precision, plan.seed
     )
 
     def step(params: Any, variables: Any, batch: Any) -> Any:
@@ -124,18 +113,8 @@ def count_collectives(
         ]
         return loss, used_gradients, residuals, stored_params, variables
 
-    collectives = _trace_collectives(axes, step, param_shapes, variables, batch_shapes)
-    return _group_traffic(axes, collectives + clip_collectives)
-
-
-def _may_communicate(axis: MeshAxis, task: Task) -> bool:
-    """Whether the gradient computation can contain collectives over `axis`."""
-    # Replicas only communicate inside the loss to sum loss weights, compute batch
-    # statistics or gather examples.
-    is_local = (
-        task.weighted_loss is None and task.variables is None and not task.gathers_batch
-    )
-    return axis.size > 1 and not (axis.holds_replicas and is_local)
+    collectives = _trace_collectives(plan, step, param_shapes, variables, batch_shapes)
+    return _group_traffic(plan, collectives + clip_collectives)
 
 
 def _check_partitioned_loss(task: Task, axis: str) -> None:
@@ -153,32 +132,24 @@ def _check_partitioned_loss(task: Task, axis: str) -> None:
         )
 
 
-def _trace_clipping(
-    axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec], max_norm: float
-) -> list[_Collective]:
+def _trace_clipping(plan: Plan, max_norm: float) -> list[_Collective]:
     """Returns the reductions that the global norm of sharded gradients needs."""
-    sizes = {axis.name: axis.size for axis in axes}
-    shard_shapes = [
-        jax.ShapeDtypeStruct(to_local_tensor(tensor, sizes).shape, tensor.dtype)
-        for tensor in tensors
-    ]
     clip = functools.partial(
         clip_by_global_norm,
-        sharding_axes=find_param_sharding_axes(axes, tensors),
+        sharding_axes=find_param_sharding_axes(plan.axes, plan.tensors),
         max_norm=max_norm,
     )
-    return _trace_collectives(axes, clip, shard_shapes)
+    return _trace_collectives(plan, clip, to_shapes(plan.local_tensors))
 
 
 def _trace_collectives(
-    axes: Sequence[MeshAxis], function: Callable[..., Any], *args: Any
+    plan: Plan, function: Callable[..., Any], *args: Any
 ) -> list[_Collective]:
     """Traces `function` on per-device shapes and returns its live collectives."""
-    mesh = make_abstract_mesh({axis.name: axis.size for axis in axes})
     # `args` already have per-device shapes, which replicated specs leave unchanged.
     mapped = jax.shard_map(
         function,
-        mesh=mesh,
+        mesh=make_abstract_mesh(plan.axis_sizes),
         in_specs=PartitionSpec(),
         out_specs=PartitionSpec(),
         check_vma=False,
@@ -190,21 +161,19 @@ def _trace_collectives(
 
 
 def _group_traffic(
-    axes: Sequence[MeshAxis], collectives: list[_Collective]
+    plan: Plan, collectives: list[_Collective]
 ) -> tuple[StrategyTraffic, ...]:
     """Groups collectives by axis and scope name, outermost axis first."""
-    depths = {axis.name: index for index, axis in enumerate(axes)}
+    depths = {axis.name: index for index, axis in enumerate(plan.axes)}
     groups = defaultdict(list)
     for collective in sorted(collectives, key=lambda c: depths[c.axes[0]]):
         groups[collective.name, collective.axes].append(collective)
-    traffic = []
-    for (name, axis_names), group in groups.items():
-        traffic += [
-            StrategyTraffic(name, " x ".join(axis_names), messages, stages)
-            for stages, messages in _split_by_stages(group).items()
-            if messages
-        ]
-    return tuple(traffic)
+    return tuple(
+        StrategyTraffic(name, " x ".join(axis_names), messages, stages)
+        for (name, axis_names), group in groups.items()
+        for stages, messages in _split_by_stages(group).items()
+        if messages
+    )
 
 
 def _split_by_stages(

@@ -23,6 +23,7 @@ from diamond.compiler.parallelism.zero_compressed import (
     is_compressed_zero,
     make_compressed_reduce_scatter,
 )
+from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import MemoryItem, Plan, TensorSpec, to_local_tensor
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.dsl import vocabulary
@@ -30,32 +31,32 @@ from diamond.dsl import vocabulary
 
 def count_memory(plan: Plan) -> Plan:
     """Returns `plan` with `memory` filled in. Must run after `place_exchanges`."""
+    # Master parameters and gradients stay in fp32 under bf16 mixed precision.
+    dtype = np.dtype("float64" if plan.precision == "fp64" else "float32")
     memory = (
-        *_count_model_state(plan),
-        *_count_exchange_states(plan),
+        *_count_model_state(plan, dtype),
+        *_count_exchange_states(plan, dtype),
         MemoryItem("batch", plan.batch_bytes),
     )
     return replace(plan, memory=memory)
 
 
-def _get_master_dtype(plan: Plan) -> np.dtype[Any]:
-    # Master parameters and gradients stay in fp32 under bf16 mixed precision.
-    return np.dtype("float64" if plan.precision == "fp64" else "float32")
-
-
-def _count_model_state(plan: Plan) -> Iterator[MemoryItem]:
-    """Yields the sizes of the parameters and of the state that follows their layout."""
-    dtype = _get_master_dtype(plan)
-
-    def count_tensor_bytes(tensors: Sequence[TensorSpec]) -> int:
-        return sum(tensor.elements for tensor in tensors) * dtype.itemsize
-
-    axis_sizes = {axis.name: axis.size for axis in plan.axes}
+def list_stored_tensors(plan: Plan) -> list[TensorSpec]:
+    """Returns the part of each parameter that one device holds between steps."""
     # ZeRO stages 1 and 2 update a shard but store the gathered parameters.
-    stored_params = [
-        to_local_tensor(drop_gathered_axes(tensor, plan.axes), axis_sizes)
+    return [
+        to_local_tensor(drop_gathered_axes(tensor, plan.axes), plan.axis_sizes)
         for tensor in plan.tensors
     ]
+
+
+def _count_model_state(plan: Plan, dtype: np.dtype[Any]) -> Iterator[MemoryItem]:
+    """Yields the sizes of the parameters and of the state that follows their layout."""
+
+    def make_row(name: str, tensors: Sequence[TensorSpec]) -> MemoryItem:
+        num_elements = sum(tensor.elements for tensor in tensors)
+        return MemoryItem(name, num_elements * dtype.itemsize)
+
     # A compressed reduce-scatter encodes the full local gradient, so that axis does not
     # reduce gradient memory.
     gradient_sizes = {
@@ -66,8 +67,8 @@ def _count_model_state(plan: Plan) -> Iterator[MemoryItem]:
         for tensor in plan.tensors
         if tensor.needs_gradient
     ]
-    yield MemoryItem("parameters", count_tensor_bytes(stored_params))
-    yield MemoryItem("gradients", count_tensor_bytes(gradients))
+    yield make_row("parameters", list_stored_tensors(plan))
+    yield make_row("gradients", gradients)
     yield MemoryItem(_name_optimizer(plan), plan.optimizer_bytes)
     reduce_scatter = make_compressed_reduce_scatter(plan.axes, plan.tensors)
     if reduce_scatter is not None:
@@ -77,17 +78,13 @@ def _count_model_state(plan: Plan) -> Iterator[MemoryItem]:
             yield MemoryItem(name, num_bytes)
 
     if plan.average_decay is not None:
-        yield MemoryItem(
-            "average of parameters", count_tensor_bytes(plan.local_tensors)
-        )
+        yield make_row("average of parameters", plan.local_tensors)
     if plan.variables:
-        variables = [jax.ShapeDtypeStruct(v.shape, v.dtype) for v in plan.variables]
-        yield MemoryItem("other variables", count_bytes(variables))
+        yield MemoryItem("other variables", count_bytes(to_shapes(plan.variables)))
 
 
-def _count_exchange_states(plan: Plan) -> list[MemoryItem]:
+def _count_exchange_states(plan: Plan, dtype: np.dtype[Any]) -> list[MemoryItem]:
     """Returns the sizes of all nonempty rule and mixer states."""
-    dtype = _get_master_dtype(plan)
     params = [
         jax.ShapeDtypeStruct(tensor.shape, dtype) for tensor in plan.local_tensors
     ]

@@ -51,8 +51,7 @@ def mark_frozen(
         [True, False]
     """
     if is_stacked:
-        num_blocks = jax.tree.leaves(params[BLOCKS])[0].shape[0]
-        params = unstack_blocks(params, num_blocks)
+        params = unstack_blocks(params)
     state = jax.eval_shape(optimizer.init, params)
     traced = jax.make_jaxpr(optimizer.update)(params, state, params)
     # Gradients are the jaxpr's first inputs and updates its first outputs, so both can

@@ -6,7 +6,6 @@ There are several if the model is split into *fragments* that are sent at stagge
 steps to lower peak bandwidth, as in Streaming DiLoCo (Douillard et al., 2025).
 """
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -36,18 +35,13 @@ def place_exchanges(plan: Plan) -> Plan:
             exchange.agreement.start,
         )
     )
-    return replace(plan, exchanges=tuple(_make_names_unique(exchanges)))
-
-
-def _make_names_unique(exchanges: Sequence[Exchange]) -> Iterator[Exchange]:
-    """Appends `.1`, `.2`, ... to equal names, since names identify collectives."""
-    totals = Counter(exchange.name for exchange in exchanges)
-    occurrences: Counter[str] = Counter()
-    for exchange in exchanges:
-        name = exchange.name
-        occurrences[name] += 1
-        suffix = f".{occurrences[name]}" if totals[name] > 1 else ""
-        yield replace(exchange, name=name + suffix)
+    # Names identify compiled collectives, so equal ones get a suffix: `.1`, `.2`, ...
+    names = [exchange.name for exchange in exchanges]
+    for index, name in enumerate(names):
+        if names.count(name) > 1:
+            number = names[: index + 1].count(name)
+            exchanges[index] = replace(exchanges[index], name=f"{name}.{number}")
+    return replace(plan, exchanges=tuple(exchanges))
 
 
 def _make_exchanges(plan: Plan, agreement: Agreement) -> Iterator[Exchange]:
@@ -89,13 +83,11 @@ def split_into_fragments(
     """Assigns the model's layers to fragments in round-robin order.
 
     Tensors of one layer (see `get_layer_name`) stay together, and each fragment gets
-    layers from the entire depth of the model.
+    layers from the entire depth of the model. `verify_tensors` has ensured that there
+    are enough layers.
 
     Returns:
         For each fragment, the ascending indices of its tensors.
-
-    Raises:
-        ValueError: If there are fewer layers than fragments.
 
     Example:
         >>> paths = ("blocks/0/w", "blocks/1/b", "blocks/1/w", "head/w")
@@ -104,14 +96,7 @@ def split_into_fragments(
         ... )
         ((0, 3), (1, 2))
     """
-    if num_fragments == 1:
-        return (tuple(range(len(tensors))),)
     layers = list(dict.fromkeys(get_layer_name(tensor.path) for tensor in tensors))
-    if len(layers) < num_fragments:
-        raise ValueError(
-            f"`fragments = {num_fragments}`, but the model has only {len(layers)} "
-            f"layers: {', '.join(layers)}"
-        )
     fragments: list[list[int]] = [[] for _ in range(num_fragments)]
     for index, tensor in enumerate(tensors):
         layer_index = layers.index(get_layer_name(tensor.path))

@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Any
 
 import jax
-import numpy as np
 
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.exchange.wire import MessageRecorder
@@ -60,11 +59,11 @@ def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Messa
     def record_average(specs: Iterable[TensorSpec]) -> None:
         """Records the messages of an uncompressed mean of `specs`."""
         # A fresh lambda avoids JAX's trace cache, since a cache hit records nothing.
-        jax.eval_shape(lambda xs: average_floats(xs, bound.wire), _to_shapes(specs))
+        jax.eval_shape(lambda xs: average_floats(xs, bound.wire), to_shapes(specs))
 
     # The results are discarded. Tracing fills `recorder.messages` as a side effect.
     tensors = plan.local_tensors
-    jax.eval_shape(exchange_values, _to_shapes(tensors[i] for i in exchange.leaves))
+    jax.eval_shape(exchange_values, to_shapes(tensors[i] for i in exchange.leaves))
     if bound.carries_variables:
         record_average(plan.variables)
     num_value_messages = len(recorder.messages)
@@ -87,7 +86,6 @@ def _record_messages(plan: Plan, exchange: Exchange, pattern: int) -> list[Messa
     ]
 
 
-def _to_shapes(tensors: Iterable[TensorSpec]) -> Leaves:
-    return [
-        jax.ShapeDtypeStruct(tensor.shape, np.dtype(tensor.dtype)) for tensor in tensors
-    ]
+def to_shapes(tensors: Iterable[TensorSpec]) -> Leaves:
+    """Converts specs to `ShapeDtypeStruct`s, for tracing."""
+    return [jax.ShapeDtypeStruct(tensor.shape, tensor.dtype) for tensor in tensors]

@@ -9,15 +9,15 @@ one. Most callers use `trace_task.plan_scheme`, which also does the tracing.
 from collections.abc import Callable, Sequence
 
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
-from diamond.compiler.passes.begin_plan import TaskShapes, begin_plan, make_mesh_axes
 from diamond.compiler.passes.count_memory import count_memory
 from diamond.compiler.passes.place_exchanges import place_exchanges
 from diamond.compiler.passes.route_exchanges import route_exchanges
 from diamond.compiler.passes.write_equations import write_equations
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.compiler.plan.verify import verify_plan
-from diamond.dsl.legality import LegalityError, check_tensors
+from diamond.dsl.legality import check_tensors
 from diamond.dsl.legality.compression import check_zero_codec_coverage
+from diamond.dsl.legality.finding import raise_findings
 from diamond.dsl.vocabulary import Scheme
 
 # `place_exchanges` must come first: the other passes read `plan.exchanges`.
@@ -29,21 +29,24 @@ PASSES: tuple[Callable[[Plan], Plan], ...] = (
 )
 
 
-def run_passes(scheme: Scheme, shapes: TaskShapes) -> Plan:
-    """Builds the complete plan of a scheme.
+def run_passes(scheme: Scheme, plan: Plan) -> Plan:
+    """Completes the plan of a scheme.
 
     Args:
         scheme: A scheme that has passed `check_legality`.
-        shapes: Results of tracing the model and optimizer.
+        plan: The result of `begin_plan`, with the shapes of the model and optimizer.
 
     Raises:
         LegalityError: If the scheme does not match the model's tensors.
         PlanError: If a pass produces an invalid plan, which is a compiler bug.
     """
     # These legality rules need the model's tensors, so they could not run at load time.
-    verify_tensors(scheme, shapes.tensors)
-    _verify_zero_codec(scheme, shapes.tensors)
-    plan = begin_plan(scheme, shapes)
+    verify_tensors(scheme, plan.tensors)
+    reduce_scatter = make_compressed_reduce_scatter(plan.axes, plan.tensors)
+    if reduce_scatter is not None:
+        # Small and excluded tensors bypass ZeRO's codec. At least one must remain.
+        num_tensors = sum(len(bucket.indices) for bucket in reduce_scatter.buckets)
+        raise_findings(check_zero_codec_coverage(scheme, num_tensors))
     verify_plan(plan, after="begin")
     for run_pass in PASSES:
         plan = run_pass(plan)
@@ -58,16 +61,4 @@ def verify_tensors(scheme: Scheme, tensors: Sequence[TensorSpec]) -> None:
         LegalityError: If a pattern matches no tensor, or if there are more fragments
             than layers.
     """
-    findings = tuple(check_tensors(scheme, [tensor.path for tensor in tensors]))
-    if findings:
-        raise LegalityError(findings)
-
-
-def _verify_zero_codec(scheme: Scheme, tensors: Sequence[TensorSpec]) -> None:
-    """Raises a `LegalityError` if the codec of `zero` compresses no tensor."""
-    reduce_scatter = make_compressed_reduce_scatter(make_mesh_axes(scheme), tensors)
-    if reduce_scatter is not None:
-        # Small and excluded tensors bypass ZeRO's codec. At least one must remain.
-        num_tensors = sum(len(bucket.indices) for bucket in reduce_scatter.buckets)
-        if findings := tuple(check_zero_codec_coverage(scheme, num_tensors)):
-            raise LegalityError(findings)
+    raise_findings(check_tensors(scheme, [tensor.path for tensor in tensors]))

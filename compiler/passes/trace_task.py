@@ -9,8 +9,8 @@ A device *owns* the parameter shard that it updates, but may *store* more betwee
 For example, ZeRO stage 1 stores full parameters and owns only a slice.
 """
 
-import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import jax
@@ -22,32 +22,28 @@ from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism.features import shard_columns
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sequence import count_token_chunks
-from diamond.compiler.parallelism.sharding import drop_gathered_axes, shard_tensors
-from diamond.compiler.passes.begin_plan import TaskShapes, make_mesh_axes
+from diamond.compiler.parallelism.sharding import shard_tensors
+from diamond.compiler.passes.begin_plan import begin_plan
 from diamond.compiler.passes.check_elementwise import check_elementwise
 from diamond.compiler.passes.count_collectives import count_collectives
-from diamond.compiler.passes.count_memory import count_bytes
+from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
 from diamond.compiler.passes.find_frozen import mark_frozen
 from diamond.compiler.passes.run_passes import run_passes
-from diamond.compiler.plan import MeshAxis, Plan, TensorSpec, to_local_tensor
+from diamond.compiler.plan import MeshAxis, Plan, TensorSpec
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl import vocabulary
-from diamond.dsl.legality.finding import Finding, LegalityError, format_near_multiples
+from diamond.dsl.legality.finding import Finding, format_near_multiples, raise_findings
 from diamond.dsl.legality.parallelism.dims import (
     NamedParameter,
     check_parameters,
     resolve_dim_names,
 )
-from diamond.dsl.legality.timeline import (
-    get_axis_size,
-    iter_active_strategies,
-    iter_phases,
-)
-from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor, Train
+from diamond.dsl.legality.timeline import iter_active_strategies, iter_phases
+from diamond.dsl.vocabulary import AllReduce, ParameterServer, Scheme, Tensor
 from diamond.dsl.vocabulary.tables import term_name
 
 
@@ -69,9 +65,7 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
         NamedParameter(tensor.path, tensor.shape, tensor.dims)
         for tensor in list_tensors(task)
     ]
-    findings = tuple(check_parameters(scheme, params))
-    if findings:
-        raise LegalityError(findings)
+    raise_findings(check_parameters(scheme, params))
     treedef = jax.tree.structure(
         task.dims, is_leaf=lambda node: isinstance(node, tuple)
     )
@@ -93,28 +87,29 @@ def plan_scheme(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
         ValueError: If the batch cannot be split evenly, or the task does not support
             the requested parallelism.
     """
-    axes = make_mesh_axes(scheme)
     batch_size = next(iter(batch_shapes.values())).shape[0]
-    batch_shard = _shard_examples(axes, batch_shapes, batch_size, scheme.train)
-    check_consolidation(axes, task, batch_shapes)
-    _check_weights(scheme, task)
+    plan = begin_plan(scheme, batch_size, task.site_examples)
+    batch_shard = _shard_examples(plan, batch_shapes)
+    check_consolidation(plan.axes, task, batch_shapes)
+    for _, all_reduce in iter_phases(scheme, AllReduce):
+        if all_reduce.weights == "examples" and not task.site_examples:
+            raise ValueError(
+                "`weights = examples` needs the number of examples of each site, which "
+                "only `data` with a `partition` provides: remove `weights`"
+            )
     # Gradient coding enlarges each shard, since replicas process redundant examples.
-    shapes = _trace_shapes(
-        scheme, axes, task, repeat_shapes(axes, batch_shard), batch_size
-    )
-    _check_coded(axes, shapes)
-    return run_passes(scheme, shapes)
+    plan = _trace_shapes(scheme, plan, task, repeat_shapes(plan.axes, batch_shard))
+    _check_coded(plan)
+    return run_passes(scheme, plan)
 
 
-def _check_coded(axes: Sequence[MeshAxis], shapes: TaskShapes) -> None:
+def _check_coded(plan: Plan) -> None:
     """Rejects gradient coding if the model or loss communicates over the coded axis.
 
     Coding recovers a straggler's gradient, but not its part of e.g. batch statistics.
     """
-    for axis in axes:
-        scopes = [
-            traffic.name for traffic in shapes.traffic if axis.name in traffic.axes
-        ]
+    for axis in plan.axes:
+        scopes = [traffic.name for traffic in plan.traffic if axis.name in traffic.axes]
         if axis.repeats > 1 and scopes:
             finding = Finding(
                 "D175",
@@ -124,27 +119,15 @@ def _check_coded(axes: Sequence[MeshAxis], shapes: TaskShapes) -> None:
                 help="use a model without batch normalization and a loss that is a "
                 "plain mean over examples, or remove `redundancy`",
             )
-            raise LegalityError((finding,))
+            raise_findings([finding])
 
 
-def _check_weights(scheme: Scheme, task: Task) -> None:
-    """Rejects `weights = examples` if the per-site dataset sizes are unknown."""
-    for _, term in iter_phases(scheme, AllReduce):
-        if term.weights == "examples" and not task.site_examples:
-            raise ValueError(
-                "`weights = examples` needs the number of examples of each site, which "
-                "only `data` with a `partition` provides: remove `weights`"
-            )
-
-
-def _shard_examples(
-    axes: Sequence[MeshAxis], batch_shapes: BatchShapes, batch_size: int, train: Train
-) -> BatchShapes:
+def _shard_examples(plan: Plan, batch_shapes: BatchShapes) -> BatchShapes:
     """Divides dim 0 among the devices, or raises a `ValueError` if that is uneven."""
-    num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
+    batch_size, num_shards = plan.batch, plan.num_batch_shards
     # The batch is split across devices, then accumulation steps, then pipeline
     # microbatches.
-    num_microbatches = train.accumulate * count_microbatches(axes)
+    num_microbatches = plan.accumulate * count_microbatches(plan.axes)
     divisor = num_shards * num_microbatches
     if batch_size % divisor:
         suffix = f" x {num_microbatches} microbatches" if num_microbatches > 1 else ""
@@ -192,93 +175,63 @@ def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchSh
 
 
 def _trace_shapes(
-    scheme: Scheme,
-    axes: tuple[MeshAxis, ...],
-    task: Task,
-    batch_shard: BatchShapes,
-    batch_size: int,
-) -> TaskShapes:
-    """Traces the per-device parameters, optimizer state and collectives of a task.
+    scheme: Scheme, plan: Plan, task: Task, batch_shard: BatchShapes
+) -> Plan:
+    """Adds a task's per-device parameters, optimizer state and collectives to `plan`.
 
     `batch_shard` is already split by examples, but not yet by tokens or columns.
-    `batch_size` is the global batch size.
     """
     params = _trace_init(task.init)
     tensors = _flatten_to_specs(params, task.dims)
+    is_stacked = task.pipeline_parts is not None
     if task.user_optimizer is not None:  # Built-in optimizers freeze nothing.
         # With adapters, the base weights are constants of the loss and do not
         # contribute to the clipping norm.
         clip = None if scheme.train.adapt else scheme.train.clip
         optimizer = with_clipping(task.user_optimizer, clip, ())
-        is_stacked = task.pipeline_parts is not None
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
-    tensors = shard_tensors(tensors, axes)
-    axis_sizes = {axis.name: axis.size for axis in axes}
-    local_tensors = tuple(to_local_tensor(tensor, axis_sizes) for tensor in tensors)
-    stored_tensors = [
-        to_local_tensor(drop_gathered_axes(tensor, axes), axis_sizes)
-        for tensor in tensors
-    ]
-    device_batch = shard_columns(axes, _shard_tokens(axes, batch_shard))
-    owned_shapes = _find_owned_shapes(
-        scheme, local_tensors, _replace_shapes(params, local_tensors)
-    )
-    _check_optimizer(scheme, task, params, owned_shapes)
-    optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
-    variables = _trace_init(get_variables_init(task))
-    stored_shapes = _replace_shapes(params, stored_tensors)
-    traffic = count_collectives(
-        axes, tensors, task, stored_shapes, variables, device_batch, scheme.train
-    )
-    has_user_optimizer = task.user_optimizer is not None and not task.is_optimizer_named
-    return TaskShapes(
-        tensors=tensors,
-        traffic=traffic,
-        has_user_optimizer=has_user_optimizer,
-        optimizer_tensors=_flatten_to_specs(optimizer_state),
-        optimizer_bytes=count_bytes(optimizer_state),
-        batch_size=batch_size,
-        batch_bytes=count_bytes(device_batch),
-        variables=_flatten_to_specs(variables),
-        site_examples=task.site_examples,
-    )
+    plan = replace(plan, tensors=shard_tensors(tensors, plan.axes))
+    device_batch = shard_columns(plan.axes, _shard_tokens(plan.axes, batch_shard))
 
-
-def _find_owned_shapes(
-    scheme: Scheme, tensors: tuple[TensorSpec, ...], params: Any
-) -> Any:
-    """Returns the shapes that one device passes to the optimizer.
-
-    Args:
-        scheme: Scheme that may declare a parameter server.
-        tensors: Per-device parameter specs, in leaf order.
-        params: The same shapes as a pytree.
-
-    Returns:
-        `params`, or with a parameter server, a list holding one flat shard.
-    """
-    for block in scheme.replicas:
-        if isinstance(block.centralization, ParameterServer):
-            size = get_axis_size(scheme, block.axis)
-            wire = MessageRecorder().wire(block.axis, size)
-            # The shard layout is fixed for the run and must suit every scheduled codec.
-            codecs = tuple(phase.compression for phase in merge_schedules(block))
-            context = ExchangeContext(wire, tensors, all_compressions=codecs)
-            server = make_mixer(block.centralization, codecs[0], context).server
-            assert server is not None
-            return [jax.eval_shape(server.local_shard, jax.tree.leaves(params))]
-    return params
-
-
-def _check_optimizer(scheme: Scheme, task: Task, params: Any, shards: Any) -> None:
-    """Checks that a user-defined optimizer treats `shards` like the full `params`."""
+    owned_shapes = _find_owned_shapes(scheme, plan, params)
     strategy = _describe_strictest_sharding(scheme)
     if task.user_optimizer is not None and strategy is not None:
-        is_stacked = task.pipeline_parts is not None
         check_elementwise(
-            task.user_optimizer, params, shards, strategy, is_stacked=is_stacked
+            task.user_optimizer, params, owned_shapes, strategy, is_stacked=is_stacked
         )
+    optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
+    variables = _trace_init(get_variables_init(task))
+    stored_shapes = _replace_shapes(params, list_stored_tensors(plan))
+    has_user_optimizer = task.user_optimizer is not None and not task.is_optimizer_named
+    return replace(
+        plan,
+        traffic=count_collectives(plan, task, stored_shapes, variables, device_batch),
+        optimizer=None if has_user_optimizer else plan.optimizer,
+        optimizer_tensors=_flatten_to_specs(optimizer_state),
+        optimizer_bytes=count_bytes(optimizer_state),
+        batch_bytes=count_bytes(device_batch),
+        variables=_flatten_to_specs(variables),
+    )
+
+
+def _find_owned_shapes(scheme: Scheme, plan: Plan, params: Any) -> Any:
+    """Returns the shapes that one device passes to the optimizer.
+
+    They form a pytree like `params`, or with a parameter server, a list holding one
+    flat shard.
+    """
+    shards = _replace_shapes(params, plan.local_tensors)
+    for block in scheme.replicas:
+        if isinstance(block.centralization, ParameterServer):
+            wire = MessageRecorder().wire(block.axis, plan.axis_sizes[block.axis])
+            # The shard layout is fixed for the run and must suit every scheduled codec.
+            codecs = tuple(phase.compression for phase in merge_schedules(block))
+            context = ExchangeContext(wire, plan.local_tensors, all_compressions=codecs)
+            server = make_mixer(block.centralization, codecs[0], context).server
+            assert server is not None
+            return [jax.eval_shape(server.local_shard, jax.tree.leaves(shards))]
+    return shards
 
 
 def _describe_strictest_sharding(scheme: Scheme) -> str | None:

@@ -16,7 +16,7 @@ from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
-from diamond.compiler.plan import Exchange, MeshAxis, Plan, Subject, find_strategy_axis
+from diamond.compiler.plan import Exchange, Plan, Subject, find_strategy_axis
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.dsl import vocabulary
 from diamond.dsl.syntax.printer import format_term
@@ -24,62 +24,32 @@ from diamond.dsl.syntax.printer import format_term
 
 def write_equations(plan: Plan) -> Plan:
     """Returns `plan` with `equations` filled in. Must run after `place_exchanges`."""
+    return replace(plan, equations=tuple(_write_step(plan)))
+
+
+def _write_step(plan: Plan) -> Iterator[str]:
     exchanges = bind_exchanges(plan, MessageRecorder().wire)
-    equations = (
-        *_write_gradient(plan),
-        *_write_reduce_scatter(plan),
-        *_write_exchanges(exchanges, "gradients"),
-        *_write_update(plan),
-        *_write_exchanges(exchanges, "parameters"),
-        *_write_all_gather(plan),
-        *_write_evaluation(plan),
-    )
-    return replace(plan, equations=equations)
+    yield from _write_gradient(plan)
 
-
-def _write_gradient(plan: Plan) -> Iterator[str]:
-    """Yields the forward and backward pass."""
-    moe_by_axis = {
-        axis: axis.strategy
-        for axis in plan.axes
-        if isinstance(axis.strategy, vocabulary.Expert)
-    }
-    balance = sum(moe.balance for moe in moe_by_axis.values())
-    loss = "the mean loss"
-    if balance:
-        loss += f" + {balance:g} imbalance of experts"
-    yield f"g = gradient of {loss} at x over {_describe_batch_shard(plan)}"
-    for axis, moe in moe_by_axis.items():
-        yield from _write_routing(plan, axis, moe)
-
-
-def _write_reduce_scatter(plan: Plan) -> Iterable[str]:
-    """Returns ZeRO's reduction of the gradient within a replica."""
+    # The gradient is reduced first within a replica, then between replicas.
     reduce_scatter = make_compressed_reduce_scatter(plan.axes, plan.tensors)
     if reduce_scatter is not None:
-        return reduce_scatter.equations()
-    return [
-        f"g <- this device's shard of mean over {axis.name} of g"
-        for axis in plan.axes
-        if isinstance(axis.strategy, vocabulary.Zero)
-    ]
+        yield from reduce_scatter.equations()
+    else:
+        for axis in plan.axes:
+            if isinstance(axis.strategy, vocabulary.Zero):
+                yield f"g <- this device's shard of mean over {axis.name} of g"
+    yield from _write_exchanges(exchanges, "gradients")
 
-
-def _write_update(plan: Plan) -> Iterator[str]:
     if plan.clip is not None:
         yield f"g <- g min(1, {plan.clip:g}/|g|), |g| over all parameters"
     optimizer = format_term(plan.optimizer) if plan.optimizer else "your optimizer"
     yield f"x <- {optimizer} on g"
+    yield from _write_exchanges(exchanges, "parameters")
+    for axis in filter(is_gathered_after_update, plan.axes):
+        yield f"x <- the shards of x, put together over {axis.name}"
 
-
-def _write_all_gather(plan: Plan) -> Iterator[str]:
-    for axis in plan.axes:
-        if is_gathered_after_update(axis):
-            yield f"x <- the shards of x, put together over {axis.name}"
-
-
-def _write_evaluation(plan: Plan) -> Iterator[str]:
-    """Yields the lines that only affect evaluation."""
+    # The remaining lines only affect evaluation.
     if plan.average_decay is not None:
         yield (
             f"a <- d a + (1 - d) x, d = min({plan.average_decay:g}, (1 + n)/(10 + n)) "
@@ -93,40 +63,40 @@ def _write_evaluation(plan: Plan) -> Iterator[str]:
                 yield f"evaluated: mean over {axis.name} of what each member predicts"
 
 
-def _write_routing(plan: Plan, axis: MeshAxis, moe: vocabulary.Expert) -> Iterator[str]:
-    """Yields lines on the routing group and expert capacity of an MoE layer."""
-    num_microbatches = plan.accumulate * count_microbatches(plan.axes)
-    # Capacity applies to the tokens that one device processes in one microbatch.
-    num_examples = (
-        plan.repeats * plan.batch // (plan.num_batch_shards * num_microbatches)
-    )
-    num_token_shards = math.prod(a.size for a in plan.axes if a.splits_tokens)
-    tokens = "T tokens" if num_token_shards == 1 else "the T tokens that a device has"
-    yield (
-        f"{tokens} of {num_examples} examples are routed together, each to {moe.top_k} "
-        f"of {moe.experts} experts"
-    )
-    capacity = f"ceil({moe.capacity:g} x {moe.top_k} T/{moe.experts})"
-    yield f"an expert takes {capacity} of them, T at most"
-    if axis.size > 1:
-        yield f"g <- mean over {axis.name} of g"
-
-
-def _describe_batch_shard(plan: Plan) -> str:
-    """Describes one device's part of the batch, e.g. "64 of 256 examples"."""
+def _write_gradient(plan: Plan) -> Iterator[str]:
+    """Yields the forward and backward pass over one device's part of the batch."""
     num_examples = plan.repeats * plan.batch // plan.num_batch_shards
-    text = f"{num_examples} of {plan.batch} examples"
     num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
-    if num_token_shards > 1:
-        text += f", 1/{num_token_shards} of the tokens of each"
-    features_axis = find_strategy_axis(plan.axes, vocabulary.Features)
-    if features_axis:
-        text += f", 1/{features_axis.size} of the columns of each"
     num_microbatches = plan.accumulate * count_microbatches(plan.axes)
+    microbatch_size = num_examples // num_microbatches
+    shard = f"{num_examples} of {plan.batch} examples"
+    if num_token_shards > 1:
+        shard += f", 1/{num_token_shards} of the tokens of each"
+    if features_axis := find_strategy_axis(plan.axes, vocabulary.Features):
+        shard += f", 1/{features_axis.size} of the columns of each"
     if num_microbatches > 1:
-        microbatch_size = num_examples // num_microbatches
-        text += f", in {num_microbatches} microbatches of {microbatch_size}"
-    return text
+        shard += f", in {num_microbatches} microbatches of {microbatch_size}"
+
+    moe_by_axis = {
+        axis: axis.strategy
+        for axis in plan.axes
+        if isinstance(axis.strategy, vocabulary.Expert)
+    }
+    balance = sum(moe.balance for moe in moe_by_axis.values())
+    penalty = f" + {balance:g} imbalance of experts" if balance else ""
+    yield f"g = gradient of the mean loss{penalty} at x over {shard}"
+
+    # Capacity applies to the tokens that one device processes in one microbatch.
+    tokens = "T tokens" if num_token_shards == 1 else "the T tokens that a device has"
+    for axis, moe in moe_by_axis.items():
+        yield (
+            f"{tokens} of {microbatch_size} examples are routed together, each to "
+            f"{moe.top_k} of {moe.experts} experts"
+        )
+        capacity = f"ceil({moe.capacity:g} x {moe.top_k} T/{moe.experts})"
+        yield f"an expert takes {capacity} of them, T at most"
+        if axis.size > 1:
+            yield f"g <- mean over {axis.name} of g"
 
 
 def _write_exchanges(

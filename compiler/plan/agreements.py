@@ -1,42 +1,24 @@
 """Flattens the schedules of a replica axis into a sequence of agreements.
 
-A `replicas` block has three clauses: centralization (the topology), consistency (the
-exchange rule) and compression (the codec). Each clause can change during a run
-on an independent schedule, and some codecs add built-in warm-up stages.
+A `replicas` block has three clauses: centralization, consistency and compression. Each
+can change during a run on an independent schedule, and some codecs add warm-up stages.
 `merge_schedules` splits the run at every such change, so that later passes only see
 *agreements*: step ranges in which all three settings are constant.
 """
 
 from dataclasses import replace
 from itertools import zip_longest
-from typing import Any, NamedTuple
+from typing import Any
 
 from diamond.compiler.plan import Agreement
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Phase, Replicas, list_phases
-from diamond.dsl.vocabulary.scheme import Centralization, Compression
+from diamond.dsl.vocabulary.scheme import Compression
 from diamond.dsl.vocabulary.traits import exchanges_gradients
 
 # Fraction of values sent in each warm-up stage of Deep Gradient Compression (Lin et
 # al., 2018, arXiv:1712.01887).
 DGC_DENSITIES = (0.25, 0.0625, 0.015625, 0.00390625)
-
-
-class CodecPhase(NamedTuple):
-    """A codec that is active for `start <= step < stop`.
-
-    Attributes:
-        value: Codec configuration for these steps.
-        start: First step, inclusive.
-        stop: Last step, exclusive, or None for the rest of the run.
-        origin: Index of the phase in the user's schedule that this one was expanded
-            from. All warm-up stages of a codec have the same origin.
-    """
-
-    value: Compression
-    start: int
-    stop: int | None
-    origin: int
 
 
 def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
@@ -53,23 +35,32 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
         >>> [(agreement.start, agreement.stop) for agreement in merged]
         [(0, 10), (10, None)]
     """
-    topologies: tuple[Phase[Any], ...] = list_phases(block.centralization)
-    rules: tuple[Phase[Any], ...] = list_phases(block.consistency)
-    codecs = expand_codec_phases(block.compression)
-    boundaries = {phase.start for phase in (*topologies, *rules)}
-    boundaries.update(phase.start for phase in codecs)
-    starts = sorted(boundaries)
+    centralizations: tuple[Phase[Any], ...] = list_phases(block.centralization)
+    consistencies: tuple[Phase[Any], ...] = list_phases(block.consistency)
+    compressions: tuple[Phase[Any], ...] = list_phases(block.compression)
+    stages = expand_codec_phases(block.compression)
+    starts = sorted({phase.start for phase in centralizations + consistencies + stages})
     agreements: list[Agreement] = []
     previous_key: tuple[object, ...] | None = None
     codec_index = codec_start = 0
     for start, stop in zip_longest(starts, starts[1:]):
-        rule_index = _find_phase_index(rules, start)
-        rule = rules[rule_index]
-        topology = topologies[_find_phase_index(topologies, start)]
-        codec = codecs[_find_phase_index(codecs, start)]
-        state_key = _make_state_key(topology.value, rule, codec)
-        # Codec state, such as the error-feedback residual, is reinitialized at a
-        # boundary unless the previous agreement's state is still meaningful.
+        centralization = _find_phase(centralizations, start).value
+        consistency = _find_phase(consistencies, start)
+        compression = _find_phase(stages, start).value
+        # Codec state, such as the error-feedback residual, stays valid while the same
+        # codec encodes the same quantity for the same reduction.
+        is_gradient = exchanges_gradients(centralization, consistency.value)
+        state_key = (
+            _find_phase(compressions, start).start,  # Equal for all warm-up stages.
+            type(compression),
+            # Gradients mean the same in every consistency phase, whereas parameter
+            # deltas are relative to a reference point that each phase resets.
+            None if is_gradient else consistency.start,
+            # The all-reduce algorithm (ring, tree) does not affect the mean.
+            type(centralization),
+            getattr(centralization, "reduce", None),
+            getattr(centralization, "weights", None),
+        )
         if state_key != previous_key:
             codec_index, codec_start = len(agreements), start
         previous_key = state_key
@@ -78,19 +69,19 @@ def merge_schedules(block: Replicas) -> tuple[Agreement, ...]:
                 axis=block.axis,
                 start=start,
                 stop=stop,
-                rule_index=rule_index,
-                rule_start=rule.start,
+                rule_index=consistencies.index(consistency),
+                rule_start=consistency.start,
                 codec_index=codec_index,
                 codec_start=codec_start,
-                centralization=topology.value,
-                consistency=rule.value,
-                compression=codec.value,
+                centralization=centralization,
+                consistency=consistency.value,
+                compression=compression,
             )
         )
     return tuple(agreements)
 
 
-def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
+def expand_codec_phases(compression: Any) -> tuple[Phase[Compression], ...]:
     """Returns the phases of a compression clause with codec warm-ups made explicit.
 
     For example, `powersgd(start = 100)` becomes 100 uncompressed steps followed by
@@ -106,16 +97,16 @@ def expand_codec_phases(compression: Any) -> tuple[CodecPhase, ...]:
         ... ]
         [0, 100]
     """
-    phases: list[CodecPhase] = []
-    for origin, phase in enumerate(list_phases(compression)):
+    phases: list[Phase[Compression]] = []
+    for phase in list_phases(compression):
         start = phase.start
         for codec, num_steps in _list_warmup_stages(phase.value):
             stop = start + num_steps
             if phase.stop is not None:  # The user's phase may end during the warm-up.
                 stop = min(stop, phase.stop)
-            phases.append(CodecPhase(codec, start, stop, origin))
+            phases.append(Phase(codec, start, stop))
             start = stop
-        phases.append(CodecPhase(_drop_warmup(phase.value), start, phase.stop, origin))
+        phases.append(Phase(_drop_warmup(phase.value), start, phase.stop))
     return tuple(phase for phase in phases if phase.start != phase.stop)
 
 
@@ -126,7 +117,7 @@ def _list_warmup_stages(codec: Compression) -> list[tuple[Compression, int]]:
             return [(vocabulary.NoCompression(), codec.start)]
         case vocabulary.OneBit():
             # The dense warm-up is a `OneBit` too, so the momentum that it accumulates
-            # carries over (see `_make_state_key`).
+            # carries over (see `merge_schedules`).
             return [(codec, codec.start)]
         case vocabulary.Dgc(warmup=warmup):
             stages: list[tuple[Compression, int]] = []
@@ -146,27 +137,6 @@ def _drop_warmup(codec: Compression) -> Compression:
     return replace(codec, warmup=0) if isinstance(codec, vocabulary.Dgc) else codec
 
 
-def _make_state_key(
-    centralization: Centralization, rule: Phase[Any], codec: CodecPhase
-) -> tuple[object, ...]:
-    """Returns a key that is equal for adjacent agreements that share codec state.
-
-    The state stays valid while the same codec encodes the same quantity for the same
-    reduction. Gradients mean the same under every rule, whereas parameter deltas are
-    relative to a reference point that each rule phase resets. The all-reduce algorithm
-    (ring, tree) does not affect the mean and is not part of the key.
-    """
-    is_gradient = exchanges_gradients(centralization, rule.value)
-    return (
-        codec.origin,
-        type(codec.value),
-        None if is_gradient else rule.start,
-        type(centralization),
-        getattr(centralization, "reduce", None),
-        getattr(centralization, "weights", None),
-    )
-
-
-def _find_phase_index(phases: tuple[Phase[Any] | CodecPhase, ...], step: int) -> int:
-    """Returns the index of the phase that is active at `step`."""
-    return max(index for index, phase in enumerate(phases) if phase.start <= step)
+def _find_phase(phases: tuple[Phase[Any], ...], step: int) -> Phase[Any]:
+    """Returns the phase that is active at `step`."""
+    return next(phase for phase in reversed(phases) if phase.start <= step)

@@ -127,11 +127,7 @@ class Exchange:
         """Returns the steps at which a round is due in a run of `num_steps`."""
         if self.first_due_step is None:
             return range(0)
-        stop = (
-            num_steps
-            if self.agreement.stop is None
-            else min(self.agreement.stop, num_steps)
-        )
+        stop = min(self.agreement.stop or num_steps, num_steps)
         return range(self.first_due_step, stop, self.every)
 
     def num_due(self, num_steps: int) -> int:

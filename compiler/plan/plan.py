@@ -54,7 +54,8 @@ class Plan:
             they have been counted.
         axes: Mesh axes, outermost first.
         tensors: Parameters, in pytree leaf order.
-        optimizer_tensors: Arrays of one device's optimizer state, in leaf order.
+        optimizer_tensors: Arrays of one device's optimizer state, in leaf order. With a
+            parameter server, they cover only the shard that the device owns.
         optimizer_bytes: Size of one device's optimizer state.
         variables: Non-trainable model state such as batch statistics, which has the
             same size on every device.
@@ -97,6 +98,11 @@ class Plan:
     seed: int = 0
 
     @property
+    def axis_sizes(self) -> dict[str, int]:
+        """Size of each mesh axis, by name."""
+        return {axis.name: axis.size for axis in self.axes}
+
+    @property
     def num_devices(self) -> int:
         """Number of devices of the mesh."""
         return math.prod(axis.size for axis in self.axes)
@@ -129,7 +135,7 @@ class Plan:
     @property
     def local_tensors(self) -> tuple[TensorSpec, ...]:
         """The shard of each tensor that one device updates and exchanges."""
-        sizes = {axis.name: axis.size for axis in self.axes}
+        sizes = self.axis_sizes
         return tuple(to_local_tensor(tensor, sizes) for tensor in self.tensors)
 
     @property

@@ -30,26 +30,17 @@ def verify_plan(plan: Plan, *, after: str) -> None:
         ...     Plan("tiny", steps=10, batch=8, precision="fp32"), after="begin"
         ... )
     """
-    violation = (
-        _find_mesh_violation(plan)
-        or _find_agreement_violation(plan)
-        or _find_exchange_violation(plan)
-    )
-    if violation:
+    if violation := _find_violation(plan):
         raise PlanError(f"after {after}: {violation}\n\n{format_plan(plan)}")
 
 
-def _find_mesh_violation(plan: Plan) -> str | None:
+def _find_violation(plan: Plan) -> str | None:
     axis_names = [axis.name for axis in plan.axes]
     if len(set(axis_names)) < len(axis_names):
         return f"duplicate axes in {axis_names}"
     if plan.batch % plan.num_batch_shards:
         return f"batch size {plan.batch} is not divisible by {plan.num_batch_shards}"
-    return None
 
-
-def _find_agreement_violation(plan: Plan) -> str | None:
-    axis_names = {axis.name for axis in plan.axes}
     for axis in dict.fromkeys(agreement.axis for agreement in plan.agreements):
         if axis not in axis_names:
             return f"agreement over unknown axis {axis}"
@@ -62,26 +53,16 @@ def _find_agreement_violation(plan: Plan) -> str | None:
         starts = [*(agreement.start for agreement in agreements), None]
         if stops != starts:
             return f"agreements over {axis} are not contiguous: {starts} vs. {stops}"
-    return None
 
-
-def _find_exchange_violation(plan: Plan) -> str | None:
     if not plan.exchanges:  # The plan has none until `place_exchanges` has run.
         return None
-    covered = {
-        (exchange.agreement.axis, exchange.agreement.start)
-        for exchange in plan.exchanges
-    }
-    if missing := [
-        agreement
-        for agreement in plan.agreements
-        if (agreement.axis, agreement.start) not in covered
-    ]:
+    covered = [exchange.agreement for exchange in plan.exchanges]
+    missing = [agreement for agreement in plan.agreements if agreement not in covered]
+    if missing:
         return f"no exchange implements {missing}"
-    depths = {axis.name: index for index, axis in enumerate(plan.axes)}
     # "gradients" sorts before "parameters", which is also the execution order.
     keys = [
-        (exchange.subject, -depths[exchange.agreement.axis])
+        (exchange.subject, -axis_names.index(exchange.agreement.axis))
         for exchange in plan.exchanges
     ]
     if keys != sorted(keys):

@@ -83,24 +83,24 @@ def _check_term(term: object, path: SchemePath) -> Iterator[Finding]:
             )
 
 
-def _check_local(rule: Local, path: SchemePath) -> Iterator[Finding]:
+def _check_local(local: Local, path: SchemePath) -> Iterator[Finding]:
     """Yields the argument conflicts of a local SGD rule.
 
     The rule is *streaming* if it exchanges the model in staggered `fragments`, applies
     the mean after a `delay`, or only partially `merge`s it into each replica.
     """
-    every, num_fragments = rule.every, rule.fragments
+    every, num_fragments = local.every, local.fragments
     period_label = ((*path, "every"), f"one exchange every {every} steps")
-    if rule.correction is not None and is_streaming(rule):
+    if local.correction is not None and is_streaming(local):
         yield Finding(
             "D058",
-            f"`correction = {term_name(rule.correction)}` cannot be combined with "
+            f"`correction = {term_name(local.correction)}` cannot be combined with "
             "`fragments`, `delay` or `merge`, under which replicas are never equal",
             (*path, "correction"),
             expected="no `correction`",
             help="remove it, or remove `fragments`, `delay` and `merge`",
         )
-    if rule.progress == "keep" and not rule.delay:
+    if local.progress == "keep" and not local.delay:
         yield Finding(
             "D058",
             "`progress = keep` needs `delay`: it only affects the steps between "
@@ -119,22 +119,22 @@ def _check_local(rule: Local, path: SchemePath) -> Iterator[Finding]:
             help="change either setting",
             labels=(period_label,),
         )
-    elif rule.delay > compute_max_delay(rule):
+    elif local.delay > compute_max_delay(local):
         # The limit assumes evenly spaced fragments, so it is only checked in that case.
         deadline = "by the time" if num_fragments > 1 else "before"
         yield Finding(
             "D058",
-            f"`delay = {rule.delay}` is too long for exchanges every "
+            f"`delay = {local.delay}` is too long for exchanges every "
             f"{every // num_fragments} steps: each mean must arrive {deadline} the "
             f"next one is sent",
             (*path, "delay"),
-            expected=f"at most {compute_max_delay(rule)}",
+            expected=f"at most {compute_max_delay(local)}",
             help="lower `delay`, or raise `every`",
             labels=(period_label,),
         )
 
 
-def compute_max_delay(rule: Local) -> int:
+def compute_max_delay(local: Local) -> int:
     """Returns the largest legal `delay`, in steps, given `every` and `fragments`.
 
     With several fragments, one mean may arrive in the step that sends the next
@@ -144,5 +144,5 @@ def compute_max_delay(rule: Local) -> int:
         >>> compute_max_delay(Local(8)), compute_max_delay(Local(8, fragments=2))
         (7, 4)
     """
-    interval = rule.every // rule.fragments
-    return interval if rule.fragments > 1 else interval - 1
+    interval = local.every // local.fragments
+    return interval if local.fragments > 1 else interval - 1

@@ -1,7 +1,7 @@
 """Legality rules for the communication topology of a replica axis.
 
 The `centralization` clause of a scheme selects all-reduce, a parameter server or
-gossip. Each topology supports only some consistency rules (`synchronous`, `local`, ...)
+gossip. Each supports only some consistency rules (`synchronous`, `local`, ...)
 and some numbers of *members*, the replicas along the axis.
 
 Clauses can change during a run, so checks iterate over *segments*: step ranges in which
@@ -11,10 +11,8 @@ the relevant clauses are constant.
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality.finding import Finding, SchemePath, join_term_names
 from diamond.dsl.legality.timeline import (
-    MODE_CLAUSES,
     get_axis_size,
     iter_nested_segments,
     iter_phases,
@@ -24,7 +22,7 @@ from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterSe
 from diamond.dsl.vocabulary.consistency import Average, Local
 from diamond.dsl.vocabulary.phases import Auto
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import CONSISTENCY, term_name
+from diamond.dsl.vocabulary.tables import CONSISTENCY
 from diamond.dsl.vocabulary.traits import (
     ADASUM_RULES,
     GOSSIP_RULES,
@@ -48,13 +46,13 @@ GOSSIP_LOCAL_ARGUMENTS = {
 
 
 class Restriction(NamedTuple):
-    """A topology's restriction on the consistency rules or codecs that it accepts.
+    """A centralization's restriction on the consistency rules or codecs of its axis.
 
     Attributes:
         allowed: Classes of the accepted rules or codecs.
         setting: Source text of the restricting setting, e.g. `reduce = adasum`.
         reason: Explanation of the restriction, for the error message.
-        subpath: Location of the setting within the topology, if it is an argument.
+        subpath: Location of the setting within the clause, if it is an argument.
     """
 
     allowed: Terms
@@ -64,51 +62,49 @@ class Restriction(NamedTuple):
 
 
 def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects consistency rules that the topology of their axis does not support."""
-    for segment in iter_segments(scheme, *MODE_CLAUSES):
-        topology, rule = segment.topology, segment.rule
-        restriction = _find_rule_restriction(topology.term)
-        if isinstance(rule.term, Auto) or restriction is None:
+    """Rejects consistency rules that the centralization does not support."""
+    for segment in iter_segments(scheme):
+        centralization, consistency = segment.centralization, segment.consistency
+        restriction = _find_rule_restriction(centralization.term)
+        if restriction is None or isinstance(consistency.term, Auto):
             continue
-        path = (*topology.path, *restriction.subpath)
-        if not isinstance(rule.term, restriction.allowed):
-            rule_name = term_name(rule.term)
+        if not isinstance(consistency.term, restriction.allowed):
+            path = (*centralization.path, *restriction.subpath)
             yield Finding(
                 "D054",
-                f"`{rule_name}` over `{rule.axis}` cannot be combined with "
+                f"`{consistency.name}` over `{segment.axis}` cannot be combined with "
                 f"`{restriction.setting}`: {restriction.reason}",
-                rule.path,
-                expected=join_words(
-                    row.name for row in CONSISTENCY if row.term in restriction.allowed
-                ),
-                help=f"change either setting: `allreduce` supports `{rule_name}`",
+                consistency.path,
+                expected=join_term_names(CONSISTENCY, restriction.allowed),
+                help="change either setting: `allreduce` supports "
+                f"`{consistency.name}`",
                 labels=((path, f"`{restriction.setting}` here"),),
             )
 
 
 def check_local_under_gossip(scheme: Scheme) -> Iterator[Finding]:
     """Rejects arguments of `local` that need the mean of all replicas."""
-    for segment in iter_segments(scheme, *MODE_CLAUSES):
-        topology, rule = segment.topology, segment.rule
-        if not (isinstance(topology.term, Gossip) and isinstance(rule.term, Local)):
+    for segment in iter_segments(scheme):
+        gossip, local = segment.centralization, segment.consistency
+        if not (isinstance(gossip.term, Gossip) and isinstance(local.term, Local)):
             continue
         for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
-            if getattr(rule.term, argument) != value:
+            if getattr(local.term, argument) != value:
                 yield Finding(
                     "D054",
-                    f"`{argument}` of `local` over `{rule.axis}` cannot be "
+                    f"`{argument}` of `local` over `{local.axis}` cannot be "
                     "combined with `gossip`: it needs the mean of all replicas, "
                     "which gossip does not compute",
-                    (*rule.path, argument),
+                    (*local.path, argument),
                     expected=f"no `{argument}`",
                     help="remove it, or use `allreduce`",
-                    labels=((topology.path, "`gossip` here"),),
+                    labels=(gossip.label,),
                 )
 
 
-def _find_rule_restriction(topology: object) -> Restriction | None:
-    """Returns a topology's restriction on rules, or None if it accepts them all."""
-    match topology:
+def _find_rule_restriction(centralization: object) -> Restriction | None:
+    """Returns a centralization's restriction on rules, or None if it has none."""
+    match centralization:
         case ParameterServer():
             return Restriction(
                 SERVER_RULES,
@@ -202,18 +198,16 @@ def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
     in its optimizer update before an outer axis could average them.
     """
     for outer, inner in iter_nested_segments(scheme):
-        if (
-            isinstance(inner.topology.term, ParameterServer)
-            and outer.exchanges_gradients
-        ):
+        server = inner.centralization
+        if isinstance(server.term, ParameterServer) and outer.exchanges_gradients:
             yield Finding(
                 "D081",
                 f"`{outer.axis}` exchanges gradients, but the inner axis "
                 f"`{inner.axis}` has a parameter server, which applies them "
                 "immediately",
-                outer.rule.path,
+                outer.consistency.path,
                 expected=f"`{outer.axis}` to exchange parameters, as `local` does",
                 help="swap the two axes in `mesh`, or use `allreduce` on the inner "
                 "axis",
-                labels=((inner.topology.path, f"`{inner.axis}` has a server here"),),
+                labels=((server.path, f"`{inner.axis}` has a server here"),),
             )

@@ -9,10 +9,14 @@ which adds the previous compression error to the next message.
 
 from collections.abc import Iterator
 
-from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.centralization import Restriction
-from diamond.dsl.legality.finding import Finding, warn_no_effect
-from diamond.dsl.legality.timeline import ClausePhase, iter_segments, iter_zero_codecs
+from diamond.dsl.legality.finding import (
+    Finding,
+    join_term_names,
+    label_size,
+    warn_no_effect,
+)
+from diamond.dsl.legality.timeline import iter_segments, iter_zero_codecs
 from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.compression import (
@@ -27,7 +31,7 @@ from diamond.dsl.vocabulary.compression import (
 from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.phases import Auto
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import COMPRESSION, term_name
+from diamond.dsl.vocabulary.tables import COMPRESSION
 from diamond.dsl.vocabulary.traits import (
     ADDITIVE_CODECS,
     BLOCKWISE_CODECS,
@@ -36,7 +40,7 @@ from diamond.dsl.vocabulary.traits import (
     GRADIENT_RULES,
 )
 
-# Explanations for rejecting a codec, or its error feedback, under gossip.
+# Explanations for rejecting a codec, or its error feedback, under gossip or a vote.
 NEEDS_FEEDBACK = (
     "a biased codec needs feedback, which under gossip requires a copy of each "
     "neighbour's parameters on every member (CHOCO-SGD); Diamond does not store these"
@@ -46,60 +50,45 @@ NEEDS_ALL_MEMBERS = (
     "with its neighbours"
 )
 FEEDBACK_IS_REDUNDANT = "parameters are sent, and the sender still has the exact ones"
+VOTES_LACK_MAGNITUDE = "the error of a vote has no magnitude"
 
 
 def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects codecs, or error feedback, that the axis's topology cannot reduce."""
+    """Rejects codecs, or error feedback, that the centralization cannot reduce."""
     for segment in iter_segments(scheme, "centralization", "compression"):
-        topology, codec = segment.topology, segment.codec
-        if isinstance(codec.term, Auto):
+        centralization, codec = segment.centralization, segment.compression
+        restriction = _find_codec_restriction(centralization.term, codec.term)
+        if restriction is None or isinstance(codec.term, Auto):
             continue
-        restriction = _find_codec_restriction(topology.term, codec.term)
-        if restriction and not isinstance(codec.term, restriction.allowed):
-            yield _report_unsupported_codec(topology, codec, restriction)
-        elif get_feedback(codec.term) and _forbids_feedback(topology.term):
-            yield _report_forbidden_feedback(topology, codec)
-
-
-def _report_unsupported_codec(
-    topology: ClausePhase, codec: ClausePhase, restriction: Restriction
-) -> Finding:
-    name = term_name(codec.term)
-    expected = join_words(
-        row.name for row in COMPRESSION if row.term in restriction.allowed
-    )
-    advice = "change either setting"
-    if _is_majority_vote(topology.term):
-        expected = "`compression = sign(feedback = false)`"
-    if isinstance(topology.term, Gossip):
-        advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
-    setting_path = (*topology.path, *restriction.subpath)
-    return Finding(
-        "D055",
-        f"`{name}` over `{codec.axis}` cannot be combined with "
-        f"`{restriction.setting}`: {restriction.reason}",
-        codec.path,
-        expected=expected,
-        help=f"{advice}: plain `allreduce` supports `{name}`",
-        labels=((setting_path, f"`{restriction.setting}` here"),),
-    )
-
-
-def _report_forbidden_feedback(topology: ClausePhase, codec: ClausePhase) -> Finding:
-    name = term_name(codec.term)
-    if isinstance(topology.term, Gossip):
-        setting, reason = "gossip", FEEDBACK_IS_REDUNDANT
-    else:
-        setting, reason = "reduce = majority", "the error of a vote has no magnitude"
-    return Finding(
-        "D084",
-        f"`{name}` over `{codec.axis}` cannot use error feedback with "
-        f"`{setting}`: {reason}",
-        (*codec.path, "feedback"),
-        expected="`feedback = false`",
-        help=f"write `{name}(feedback = false)`",
-        labels=((topology.path, f"`{setting}` here"),),
-    )
+        is_gossip = isinstance(centralization.term, Gossip)
+        if not isinstance(codec.term, restriction.allowed):
+            expected = join_term_names(COMPRESSION, restriction.allowed)
+            advice = "change either setting"
+            if _is_majority_vote(centralization.term):
+                expected = "`compression = sign(feedback = false)`"
+            if is_gossip:
+                advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
+            setting_path = (*centralization.path, *restriction.subpath)
+            yield Finding(
+                "D055",
+                f"`{codec.name}` over `{codec.axis}` cannot be combined with "
+                f"`{restriction.setting}`: {restriction.reason}",
+                codec.path,
+                expected=expected,
+                help=f"{advice}: plain `allreduce` supports `{codec.name}`",
+                labels=((setting_path, f"`{restriction.setting}` here"),),
+            )
+        elif get_feedback(codec.term) and _forbids_feedback(centralization.term):
+            reason = FEEDBACK_IS_REDUNDANT if is_gossip else VOTES_LACK_MAGNITUDE
+            yield Finding(
+                "D084",
+                f"`{codec.name}` over `{codec.axis}` cannot use error feedback with "
+                f"`{restriction.setting}`: {reason}",
+                (*codec.path, "feedback"),
+                expected="`feedback = false`",
+                help=f"write `{codec.name}(feedback = false)`",
+                labels=((centralization.path, f"`{restriction.setting}` here"),),
+            )
 
 
 def get_feedback(codec: object) -> bool | None:
@@ -107,21 +96,23 @@ def get_feedback(codec: object) -> bool | None:
     return getattr(codec, "feedback", None)
 
 
-def _forbids_feedback(topology: object) -> bool:
-    """Whether the topology is gossip or a majority vote, which rule out feedback."""
-    return isinstance(topology, Gossip) or _is_majority_vote(topology)
+def _forbids_feedback(centralization: object) -> bool:
+    """Whether the axis uses gossip or a majority vote, which rule out feedback."""
+    return isinstance(centralization, Gossip) or _is_majority_vote(centralization)
 
 
-def _is_majority_vote(topology: object) -> bool:
-    return isinstance(topology, AllReduce) and topology.reduce == "majority"
+def _is_majority_vote(centralization: object) -> bool:
+    return isinstance(centralization, AllReduce) and centralization.reduce == "majority"
 
 
-def _find_codec_restriction(topology: object, codec: object) -> Restriction | None:
-    """Returns a topology's restriction on codecs, or None if it accepts them all.
+def _find_codec_restriction(
+    centralization: object, codec: object
+) -> Restriction | None:
+    """Returns a centralization's restriction on codecs, or None if it has none.
 
     `codec` only selects the wording of the explanation.
     """
-    match topology:
+    match centralization:
         case ParameterServer():
             return Restriction(
                 (NoCompression, *BLOCKWISE_CODECS),
@@ -154,30 +145,31 @@ def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
     1-bit Adam is stricter still and requires fully synchronous training.
     """
     for segment in iter_segments(scheme, "consistency", "compression"):
-        rule, codec = segment.rule, segment.codec
-        if isinstance(rule.term, Auto):
+        consistency, codec = segment.consistency, segment.compression
+        if isinstance(consistency.term, Auto):
             continue
-        if isinstance(codec.term, OneBit) and not isinstance(rule.term, Synchronous):
+        if isinstance(codec.term, OneBit) and not isinstance(
+            consistency.term, Synchronous
+        ):
             expected = "`synchronous`"
             reason = (
                 "it compresses Adam's momentum, which must be equal on all replicas"
             )
         elif isinstance(codec.term, GRADIENT_ONLY_CODECS) and not isinstance(
-            rule.term, GRADIENT_RULES
+            consistency.term, GRADIENT_RULES
         ):
             expected = "a rule that exchanges gradients"
             reason = "it applies momentum to gradients, not to parameter deltas"
         else:
             continue
-        name, rule_name = term_name(codec.term), term_name(rule.term)
         yield Finding(
             "D056",
-            f"`{name}` over `{codec.axis}` cannot be combined with `{rule_name}`: "
-            f"{reason}",
+            f"`{codec.name}` over `{codec.axis}` cannot be combined with "
+            f"`{consistency.name}`: {reason}",
             codec.path,
             expected=expected,
-            help=f"use `sign` or another codec that supports `{rule_name}`",
-            labels=((rule.path, f"`{rule_name}` here"),),
+            help=f"use `sign` or another codec that supports `{consistency.name}`",
+            labels=(consistency.label,),
         )
 
 
@@ -188,9 +180,9 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
     votes are exempt because they require feedback to be off.
     """
     codecs = [
-        segment.codec
+        segment.compression
         for segment in iter_segments(scheme, "centralization", "compression")
-        if not _forbids_feedback(segment.topology.term)
+        if not _forbids_feedback(segment.centralization.term)
     ]
     codecs += [
         codec
@@ -205,7 +197,7 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
             continue
         yield Finding(
             "D061",
-            f"`{term_name(codec.term)}` over `{codec.axis}` has no feedback, so its "
+            f"`{codec.name}` over `{codec.axis}` has no feedback, so its "
             "rounding errors are lost at every exchange",
             (*codec.path, "feedback"),
             expected="`feedback = true`, the default",
@@ -233,22 +225,18 @@ def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
     A reduce-scatter sends a different slice of the gradient to each device, so every
     slice must be decodable in isolation.
     """
-    expected = join_words(
-        row.name for row in COMPRESSION if row.term in BLOCKWISE_CODECS
-    )
     for axis, codec in iter_zero_codecs(scheme):
         if isinstance(codec.term, BLOCKWISE_CODECS):
             continue
-        name = term_name(codec.term)
-        reason = _explain_zero_conflict(codec.term)
         yield Finding(
             "D120",
-            f"`{name}` cannot be combined with `zero` over `{axis.name}`: each member "
-            f"sends a separate gradient shard to each owner, but {reason}",
+            f"`{codec.name}` cannot be combined with `zero` over `{axis.name}`: "
+            "each member sends a separate gradient shard to each owner, but "
+            f"{_explain_zero_conflict(codec.term)}",
             codec.path,
-            expected=expected,
+            expected=join_term_names(COMPRESSION, BLOCKWISE_CODECS),
             help="use one of these, which encode each block of values separately, or "
-            f"`{name}` over a replica axis",
+            f"`{codec.name}` over a replica axis",
             labels=(
                 (("parallelism", axis.name), "gradients are scattered over this axis"),
             ),
@@ -281,14 +269,13 @@ def check_zero_codec_coverage(
     """
     for axis, codec in iter_zero_codecs(scheme):
         if num_encoded_tensors == 0 and axis.size > 1:
-            name = term_name(codec.term)
             yield Finding(
                 "D122",
-                f"`{name}` of `zero` over `{axis.name}` compresses no tensor of the "
-                "model: each is excluded, or too small for a block on each of "
+                f"`{codec.name}` of `zero` over `{axis.name}` compresses no tensor of "
+                "the model: each is excluded, or too small for a block on each of "
                 f"{axis.size} devices",
                 codec.path,
                 expected="smaller blocks, or no `compression`",
                 help="use smaller blocks, or remove `compression`",
-                labels=((("mesh", axis.name), f"{axis.size} devices"),),
+                labels=(label_size(axis),),
             )

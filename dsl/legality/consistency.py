@@ -18,13 +18,11 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import (
-    MODE_CLAUSES,
     Segment,
     iter_nested_segments,
     iter_phases,
     iter_segments,
 )
-from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.traits import is_streaming
@@ -42,7 +40,8 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
             continue
         # Periods count from the start of each rule, so the periods must divide and the
         # start steps must also be aligned.
-        start_distance = abs(outer.rule.start - inner.rule.start)
+        outer_start, inner_start = outer.consistency.start, inner.consistency.start
+        start_distance = abs(outer_start - inner_start)
         if outer.period % inner.period:
             outer_text, outer_path = _describe_period(outer)
             inner_text, inner_path = _describe_period(inner)
@@ -50,7 +49,7 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
                 f"replicas over `{inner.axis}` must be equal whenever `{outer.axis}` "
                 "exchanges"
             )
-            if outer.every is None:
+            if not outer.has_explicit_period:
                 rule = f"local(every = {inner.period})"
                 advice += f": write `consistency = {rule}` over `{outer.axis}`"
             yield Finding(
@@ -64,15 +63,15 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
         elif start_distance % inner.period:
             yield Finding(
                 "D047",
-                f"`{outer.mode}` over `{outer.axis}` starts at step "
-                f"{outer.rule.start}, and `{inner.mode}` over the inner axis "
-                f"`{inner.axis}` at step {inner.rule.start}, with exchanges every "
+                f"`{outer.algorithm.name}` over `{outer.axis}` starts at step "
+                f"{outer_start}, and `{inner.algorithm.name}` over the inner axis "
+                f"`{inner.axis}` at step {inner_start}, with exchanges every "
                 f"{inner.period} steps: the two never exchange at the same step",
-                outer.mode_path,
+                outer.algorithm.path,
                 expected=f"start steps that differ by a multiple of {inner.period} "
                 f"steps, such as {format_near_multiples(start_distance, inner.period)}",
                 help="change the length of an earlier phase on either axis",
-                labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
+                labels=(inner.label,),
             )
 
 
@@ -81,42 +80,42 @@ def _describe_period(segment: Segment) -> tuple[str, SchemePath]:
 
     If the rule has no `every`, the period comes from gossip, which mixes at every step.
     """
-    if segment.every is None:
-        return f"`gossip` at every step over `{segment.axis}`", segment.mode_path
-    path = (*segment.rule.path, "every")
-    return f"`every = {segment.every}` over `{segment.axis}`", path
+    if not segment.has_explicit_period:
+        return f"`gossip` at every step over `{segment.axis}`", segment.algorithm.path
+    path = (*segment.consistency.path, "every")
+    return f"`every = {segment.period}` over `{segment.axis}`", path
 
 
 def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
     """Rejects averaging an optimizer state that an inner axis has just reset."""
     for outer, inner in iter_nested_segments(scheme):
-        match outer.rule.term, inner.rule.term:
+        match outer.consistency.term, inner.consistency.term:
             case Local(state="average"), Local(state="reset"):
                 yield Finding(
                     "D089",
                     f"`state = average` over `{outer.axis}` has nothing to average: "
                     f"the inner axis `{inner.axis}` resets the optimizer's state "
                     f"before each of its exchanges",
-                    (*outer.rule.path, "state"),
+                    (*outer.consistency.path, "state"),
                     expected="`state = keep`, or `state = average` over both axes",
                     help=f"change `state` over `{outer.axis}` or over `{inner.axis}`",
-                    labels=(((*inner.rule.path, "state"), "reset here"),),
+                    labels=(((*inner.consistency.path, "state"), "reset here"),),
                 )
 
 
 def check_phase_ends(scheme: Scheme) -> Iterator[Finding]:
     """Requires a `local` phase to end on an exchange if another phase follows."""
-    for phase, rule in iter_phases(scheme, Local):
+    for phase, local in iter_phases(scheme, Local):
         if phase.stop is None:  # The final phase is covered by `check_run_end`.
             continue
         length = phase.stop - phase.start
-        if length % rule.every:
+        if length % local.every:
             yield Finding(
                 "D048",
                 f"a `local` phase over `{phase.axis}` lasts {length} steps, which is "
-                f"not a multiple of its `every = {rule.every}`",
+                f"not a multiple of its `every = {local.every}`",
                 phase.path,
-                expected=suggest_multiple(length, rule.every),
+                expected=suggest_multiple(length, local.every),
                 help="the phase must end with an exchange, or the replicas would "
                 "differ",
             )
@@ -128,28 +127,28 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
     Fragmented and delayed exchanges are handled by `streaming.check_last_fragments`.
     """
     num_steps = scheme.train.steps
-    for segment in iter_segments(scheme, *MODE_CLAUSES):
-        topology, phase, every = segment.topology, segment.rule, segment.every
+    for segment in iter_segments(scheme):
+        phase, period = segment.consistency, segment.period
         num_remaining = num_steps - phase.start
-        if every is None or is_streaming(phase.term):
+        if period is None or is_streaming(phase.term):
             continue
-        if not segment.outlasts(num_steps) or num_remaining % every == 0:
+        if not segment.outlasts(num_steps) or num_remaining % period == 0:
             continue
-        if every > num_remaining:
+        if period > num_remaining:
             yield Finding(
                 "D062",
                 f"the replicas over `{phase.axis}` are never averaged: "
-                f"`every = {every}` is more than the remaining {num_remaining} steps",
+                f"`every = {period}` is more than the remaining {num_remaining} steps",
                 (*phase.path, "every"),
                 expected=f"at most {num_remaining}",
                 help="lower `every`, or raise `steps` of `train`",
                 labels=(RUN_LENGTH_LABEL,),
                 severity="warning",
             )
-        elif isinstance(phase.term, Local) and not isinstance(topology.term, Gossip):
+        elif isinstance(segment.algorithm.term, Local):
             # Only `local` without gossip makes the replicas equal at an exchange, so
             # only then does it help to end on one.
-            num_trailing = num_remaining % every
+            num_trailing = num_remaining % period
             aligned_end = num_steps - num_trailing
             yield Finding(
                 "D063",
@@ -157,17 +156,19 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
                 f"`{phase.axis}`: the replicas differ at the end, and evaluation uses "
                 "their average",
                 ("train", "steps"),
-                expected=f"`steps = {aligned_end}` or `steps = {aligned_end + every}`",
-                labels=(((*phase.path, "every"), f"one exchange every {every} steps"),),
+                expected=f"`steps = {aligned_end}` or `steps = {aligned_end + period}`",
+                labels=(
+                    ((*phase.path, "every"), f"one exchange every {period} steps"),
+                ),
                 severity="warning",
             )
 
 
 def check_local_every_step(scheme: Scheme) -> Iterator[Finding]:
     """Warns about plain `local(every = 1)`, where `synchronous` was probably meant."""
-    for segment in iter_segments(scheme, *MODE_CLAUSES):
-        topology, phase = segment.topology, segment.rule
-        if phase.term == Local(every=1) and not isinstance(topology.term, Gossip):
+    for segment in iter_segments(scheme):
+        phase = segment.algorithm
+        if phase.term == Local(every=1):
             yield Finding(
                 "D064",
                 f"`local(every = 1)` averages the parameters over `{phase.axis}` after "

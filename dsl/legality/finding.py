@@ -7,13 +7,15 @@ paths to spans and the finding to a `Diagnostic`.
 """
 
 import difflib
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Literal, TypeAlias
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.records import record
+from diamond.dsl.vocabulary.scheme import Axis
+from diamond.dsl.vocabulary.tables import TermEntry
 
 # Keys from the root of a scheme to a setting, e.g.
 # `("replicas", "site", "consistency")`.
@@ -22,7 +24,7 @@ SchemePath: TypeAlias = tuple[str, ...]
 PathLabel: TypeAlias = tuple[SchemePath, str]
 USE_ZERO_ADVICE = "use `zero`, which shards the parameters of any model"
 RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
-# The clauses of a `replicas` block: topology, consistency rule and codec.
+# The clauses of a `replicas` block.
 CLAUSES = ("centralization", "consistency", "compression")
 
 
@@ -91,6 +93,12 @@ class LegalityError(SchemeError):
         return LegalityError, (self.findings,)
 
 
+def raise_findings(findings: Iterable[Finding]) -> None:
+    """Raises a `LegalityError` if there are any findings."""
+    if findings := tuple(findings):
+        raise LegalityError(findings)
+
+
 def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
     """Raises if any finding is an error, for Python APIs that have no source text.
 
@@ -124,6 +132,11 @@ def _format_error(finding: Finding) -> str:
     return line
 
 
+def label_size(axis: Axis, unit: str = "devices") -> PathLabel:
+    """Returns the label that points at the size of a mesh axis."""
+    return ("mesh", axis.name), f"{axis.size} {unit}"
+
+
 def format_near_multiples(number: int, divisor: int) -> str:
     """Formats the two positive multiples of `divisor` that are closest to `number`.
 
@@ -152,6 +165,11 @@ def warn_no_effect(
     return Finding(
         "D066", message, path, expected=expected, labels=labels, severity="warning"
     )
+
+
+def join_term_names(family: Iterable[TermEntry], classes: Container[type]) -> str:
+    """Formats the names of those terms of a family that are among `classes`."""
+    return join_words(row.name for row in family if row.term in classes)
 
 
 def format_names(names: Sequence[str], limit: int = 5, *, similar_to: str = "") -> str:

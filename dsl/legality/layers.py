@@ -25,7 +25,6 @@ from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 # Bounds the linear search for a fragment count to suggest.
 MAX_SUGGESTED_FRAGMENTS = 1000
@@ -110,15 +109,15 @@ def _check_fragments_fit(
     scheme: Scheme, num_layers: int, advice: str, *labels: PathLabel
 ) -> Iterator[Finding]:
     """Yields a finding for each rule with more fragments than the model has layers."""
-    for phase, rule in iter_phases(scheme, Local):
-        if rule.fragments <= num_layers:
+    for phase, local in iter_phases(scheme, Local):
+        if local.fragments <= num_layers:
             continue
         # Suggest the largest count that fits the model and divides the period.
-        counts = range(min(num_layers, rule.every, MAX_SUGGESTED_FRAGMENTS), 0, -1)
-        suggestion = next(count for count in counts if rule.every % count == 0)
+        counts = range(min(num_layers, local.every, MAX_SUGGESTED_FRAGMENTS), 0, -1)
+        suggestion = next(count for count in counts if local.every % count == 0)
         yield Finding(
             "D087",
-            f"`fragments = {rule.fragments}` over `{phase.axis}`, but the model has "
+            f"`fragments = {local.fragments}` over `{phase.axis}`, but the model has "
             f"only {format_count(num_layers, 'layer')}",
             (*phase.path, "fragments"),
             expected=f"at most {num_layers}",
@@ -157,7 +156,7 @@ def _check_exclusions(phase: ClausePhase, paths: Sequence[str]) -> Iterator[Find
         if not any(fnmatchcase(path, pattern) for path in paths):
             yield Finding(
                 "D088",
-                f"`exclude` of `{term_name(phase.term)}` over `{phase.axis}`: "
+                f"`exclude` of `{phase.name}` over `{phase.axis}`: "
                 f'"{pattern}" matches no tensor of the model',
                 (*phase.path, "exclude", str(index)),
                 expected="a glob that matches tensor names, such as `*/bias` or "

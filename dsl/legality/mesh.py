@@ -9,7 +9,6 @@ precise locations. Schemes built in Python rely on these rules alone.
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from itertools import product
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
@@ -53,25 +52,21 @@ def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
     """Reports references to axes that the mesh does not declare."""
     mesh_names = [axis.name for axis in scheme.mesh]
     for block, names in _list_axes_by_block(scheme).items():
+        # A stray link cannot change the computation, so it is only a warning.
+        is_link = block == "hardware"
+        consequence = ", so its link has no effect" if is_link else ""
         for name in names:
-            if name not in mesh_names:
-                yield _report_unknown_axis(block, name, mesh_names)
-
-
-def _report_unknown_axis(block: str, name: str, mesh_names: list[str]) -> Finding:
-    error = Finding(
-        "D040",
-        f"there is no axis `{name}` in the mesh",
-        (block, name),
-        expected=join_words(mesh_names) or "an axis that `mesh` declares",
-        help=did_you_mean(name, mesh_names) or f"add `{name} = ...` to `mesh`",
-        depends_on=(("mesh",),),
-    )
-    if block != "hardware":
-        return error
-    # A stray link cannot change the computation, so it is only a warning.
-    message = f"{error.message}, so its link has no effect"
-    return replace(error, code="D043", message=message, severity="warning")
+            if name in mesh_names:
+                continue
+            yield Finding(
+                "D043" if is_link else "D040",
+                f"there is no axis `{name}` in the mesh{consequence}",
+                (block, name),
+                expected=join_words(mesh_names) or "an axis that `mesh` declares",
+                help=did_you_mean(name, mesh_names) or f"add `{name} = ...` to `mesh`",
+                depends_on=(("mesh",),),
+                severity="warning" if is_link else "error",
+            )
 
 
 def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:

@@ -7,10 +7,10 @@ rules that need it are skipped.
 
 from collections.abc import Iterator
 
-from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import (
     Finding,
     format_near_multiples,
+    join_term_names,
     suggest_multiple,
     warn_no_effect,
 )
@@ -62,9 +62,7 @@ def check_model_input(scheme: Scheme) -> Iterator[Finding]:
         return
     modality, model_classes = MODELS_BY_DATA[type(data)]
     if not isinstance(model, model_classes):
-        model_names = join_words(
-            row.name for row in MODELS if row.term in model_classes
-        )
+        model_names = join_term_names(MODELS, model_classes)
         yield Finding(
             "D050",
             f"model `{term_name(model)}` cannot be used with data "
@@ -135,7 +133,7 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that a transformer's width splits into heads of a valid size."""
+    """Checks that a transformer's width splits into heads of a valid size and count."""
     model = scheme.model
     if not isinstance(model, Transformer):
         return
@@ -164,25 +162,17 @@ def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
             expected=suggest_multiple(width, 2 * num_heads),
             labels=labels,
         )
-
-
-def check_head_groups(scheme: Scheme) -> Iterator[Finding]:
-    """Requires the same number of query heads for each key/value head."""
-    model = scheme.model
-    if (
-        isinstance(model, Transformer)
-        and model.kv_heads
-        and model.heads % model.kv_heads
-    ):
+    # Grouped-query attention needs the same number of query heads per key/value head.
+    if model.kv_heads and num_heads % model.kv_heads:
         yield Finding(
             "D121",
-            f"{model.heads} attention heads cannot share {model.kv_heads} key/value "
+            f"{num_heads} attention heads cannot share {model.kv_heads} key/value "
             "heads evenly",
             ("model", "kv_heads"),
-            expected=f"a number that divides {model.heads}",
+            expected=f"a number that divides {num_heads}",
             help="change `kv_heads`, or `heads` to a multiple of it, such as "
-            f"{format_near_multiples(model.heads, model.kv_heads)}",
-            labels=((("model", "heads"), f"{model.heads} heads"),),
+            f"{format_near_multiples(num_heads, model.kv_heads)}",
+            labels=labels,
         )
 
 

@@ -25,7 +25,6 @@ from diamond.dsl.vocabulary.consistency import (
 )
 from diamond.dsl.vocabulary.constraints import format_number
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_staleness(scheme: Scheme) -> Iterator[Finding]:
@@ -34,7 +33,7 @@ def check_staleness(scheme: Scheme) -> Iterator[Finding]:
         argument = "bound" if isinstance(rule, StaleSynchronous) else "max_staleness"
         if getattr(rule, argument) == 0:
             yield warn_no_effect(
-                f"`{term_name(rule)}({argument} = 0)` over `{phase.axis}` equals "
+                f"`{phase.name}({argument} = 0)` over `{phase.axis}` equals "
                 "`synchronous`: nothing is delayed",
                 (*phase.path, argument),
                 "at least 1, or `synchronous`",
@@ -105,22 +104,21 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
     # One all-reduce phase can span several codec phases. Warn about it only once.
     reported_paths: set[SchemePath] = set()
     for segment in iter_segments(scheme, "centralization", "compression"):
-        topology, codec = segment.topology, segment.codec
-        path = (*topology.path, "algorithm")
+        centralization, codec = segment.centralization, segment.compression
+        path = (*centralization.path, "algorithm")
         if (
-            isinstance(topology.term, AllReduce)
-            and topology.term.algorithm == "two_phase"
+            isinstance(centralization.term, AllReduce)
+            and centralization.term.algorithm == "two_phase"
             and isinstance(codec.term, TopK | Dgc)
             and path not in reported_paths
         ):
             reported_paths.add(path)
-            name = term_name(codec.term)
             yield warn_no_effect(
                 f"`algorithm = two_phase` over `{segment.axis}` has no effect on "
-                f"`{name}`, whose values are always gathered",
+                f"`{codec.name}`, whose values are always gathered",
                 path,
                 "`auto`, the default",
-                ((codec.path, f"`{name}` here"),),
+                (codec.label,),
             )
 
 
@@ -136,7 +134,7 @@ def check_codec_warmups(scheme: Scheme) -> Iterator[Finding]:
             ends_with_run = phase.stop is None or phase.stop > num_steps
             yield Finding(
                 "D065",
-                f"`{term_name(codec)}` over `{phase.axis}` never finishes its warm-up: "
+                f"`{phase.name}` over `{phase.axis}` never finishes its warm-up: "
                 f"`{argument} = {warmup_steps}`, but its phase lasts {phase_steps} "
                 "steps",
                 (*phase.path, argument),
@@ -147,10 +145,10 @@ def check_codec_warmups(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_gradiveq_savings(scheme: Scheme) -> Iterator[Finding]:
-    """Warns if GradiVeQ sends as many values as no compression."""
-    for phase, codec in iter_phases(scheme, Gradiveq):
-        if codec.keep == codec.slice:
+def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
+    """Warns if a codec sends at least as many bytes as no compression."""
+    for phase, codec in iter_phases(scheme, object):
+        if isinstance(codec, Gradiveq) and codec.keep == codec.slice:
             yield Finding(
                 "D068",
                 f"`gradiveq` over `{phase.axis}` keeps all {codec.slice} coefficients "
@@ -160,18 +158,13 @@ def check_gradiveq_savings(scheme: Scheme) -> Iterator[Finding]:
                 help="lower `keep`",
                 severity="warning",
             )
-
-
-def check_sparse_savings(scheme: Scheme) -> Iterator[Finding]:
-    """Warns if a sparse codec sends at least as many bytes as no compression."""
-    for phase, codec in iter_phases(scheme, object):
         size = get_axis_size(scheme, phase.axis)
         # Gathering a value and an index costs 2 (N - 1) density words per element,
         # against 2 (N - 1) / N for a dense all-reduce. They break even at 1 / N.
         if isinstance(codec, TopK | Dgc) and size > 1 and codec.density * size >= 1:
             yield Finding(
                 "D068",
-                f"`{term_name(codec)}` over `{phase.axis}` sends at least as many "
+                f"`{phase.name}` over `{phase.axis}` sends at least as many "
                 "bytes as `none`: every member receives the values and indices of all "
                 f"{size} members, which only saves bytes at a density below 1/{size}",
                 (*phase.path, "density"),

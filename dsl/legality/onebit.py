@@ -15,7 +15,6 @@ from diamond.dsl.vocabulary.compression import Dgc, OneBit, RandomK, TopK
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 ADAM_OPTIMIZERS = ("adam", "adamw")
 # Adam arguments that change how the momentum is stored or used, with the explanation.
@@ -36,7 +35,6 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
         if name in UNSUPPORTED_ADAM_ARGUMENTS and value
     }
     for codec, _ in iter_phases(scheme, OneBit):
-        labels = ((codec.path, "`onebit` here"),)
         if optimizer.name not in ADAM_OPTIMIZERS:
             yield Finding(
                 "D080",
@@ -46,7 +44,7 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 ("train", "optimizer"),
                 expected=join_words(ADAM_OPTIMIZERS),
                 help="use one of these optimizers, or `sign` for compression",
-                labels=labels,
+                labels=(codec.label,),
             )
             continue
         for name, value in unsupported_arguments.items():
@@ -58,7 +56,7 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 ("train", "optimizer", name),
                 expected=f"`{optimizer.name}` without `{name}`",
                 help=f"remove `{name}`, or use `sign` for compression",
-                labels=labels,
+                labels=(codec.label,),
             )
 
 
@@ -85,9 +83,9 @@ def check_frozen_moment(scheme: Scheme) -> Iterator[Finding]:
     for codec, onebit in iter_phases(scheme, OneBit):
         freeze_step = codec.start + onebit.start
         # An optimizer reset after the freeze zeroes the second moment permanently.
-        for phase, rule in iter_phases(scheme, Local):
+        for phase, local in iter_phases(scheme, Local):
             outlasts_warmup = phase.stop is None or phase.stop > freeze_step
-            if rule.state == "reset" and outlasts_warmup:
+            if local.state == "reset" and outlasts_warmup:
                 yield _report_zero_moment(
                     codec,
                     (*phase.path, "state"),
@@ -95,12 +93,12 @@ def check_frozen_moment(scheme: Scheme) -> Iterator[Finding]:
                     alternative="`state = keep` or `state = average`",
                 )
         # Sparsification before the freeze can leave an element with no gradient at all.
-        for phase, term in iter_phases(scheme, TopK, RandomK, Dgc):
+        for phase, _ in iter_phases(scheme, TopK, RandomK, Dgc):
             if phase.start < freeze_step:
                 yield _report_zero_moment(
                     codec,
                     phase.path,
-                    reason=f"`{term_name(term)}` over `{phase.axis}` drops values, "
+                    reason=f"`{phase.name}` over `{phase.axis}` drops values, "
                     "which can leave zeros in it",
                     alternative="a codec that sends every value, such as `int8`",
                 )
@@ -117,5 +115,5 @@ def _report_zero_moment(
         path,
         expected=alternative,
         help=f"use {alternative}, or `sign` instead of `onebit`",
-        labels=((codec.path, "`onebit` here"),),
+        labels=(codec.label,),
     )

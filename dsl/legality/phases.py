@@ -19,7 +19,6 @@ from diamond.dsl.legality.timeline import (
 from diamond.dsl.vocabulary.centralization import Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import Local, StaleSynchronous
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import (
     DIVERGING_RULES,
     GRADIENT_RULES,
@@ -40,14 +39,15 @@ def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
         if outer.exchanges_gradients and inner.is_loose:
             yield Finding(
                 "D045",
-                f"`{outer.axis}` is `{outer.mode}` {outer.format_steps()} while the "
-                f"inner axis `{inner.axis}` is `{inner.mode}` {inner.format_steps()}",
-                outer.mode_path,
+                f"`{outer.axis}` is `{outer.algorithm.name}` {outer.format_steps()} "
+                f"while the inner axis `{inner.axis}` is `{inner.algorithm.name}` "
+                f"{inner.format_steps()}",
+                outer.algorithm.path,
                 expected=f"`{outer.axis}` to exchange parameters wherever "
                 f"`{inner.axis}` is loose: the average gradient of diverged replicas "
                 f"is meaningless",
                 help=f"swap the two axes in `mesh`, or make `{inner.axis}` synchronous",
-                labels=((inner.mode_path, f"`{inner.axis}` is `{inner.mode}` here"),),
+                labels=(inner.label,),
             )
 
 
@@ -64,34 +64,35 @@ def check_gradients_after_local(scheme: Scheme) -> Iterator[Finding]:
         may_diverge = isinstance(after.term, StaleSynchronous)
         if not keeps_state or not uses_gradients or may_diverge:
             continue
-        name = term_name(after.term)
         yield Finding(
             "D049",
-            f"`{after.axis}` becomes `{name}` at step {after.start}, after "
+            f"`{after.axis}` becomes `{after.name}` at step {after.start}, after "
             "`local`: the optimizer states of its replicas differ, so averaged "
             "gradients would not keep the replicas equal",
             after.path,
             expected="a preceding `local` with `state = average` or "
             "`state = reset`, or `local` here",
-            help=f"write `local(..., state = average)` before it, or make `{name}` "
-            "the first phase",
+            help="write `local(..., state = average)` before it, or make "
+            f"`{after.name}` the first phase",
             labels=((before.path, f"`{before.axis}` is local here"),),
         )
 
 
+def _list_first_phases(scheme: Scheme, *classes: type[object]) -> list[ClausePhase]:
+    """Returns the earliest phase of each axis whose term is one of `classes`."""
+    phases: dict[str, ClausePhase] = {}
+    for phase, _ in iter_phases(scheme, *classes):
+        phases.setdefault(phase.axis, phase)
+    return list(phases.values())
+
+
 def check_single_stale_axis(scheme: Scheme) -> Iterator[Finding]:
     """Allows at most one axis to compute gradients at stale parameter versions."""
-    stale_phases: dict[str, ClausePhase] = {}  # The earliest one of each axis.
-    for phase, _ in iter_phases(scheme, *VERSIONED_RULES):
-        stale_phases.setdefault(phase.axis, phase)
-    if not stale_phases:
-        return
-    outer, *inner_phases = stale_phases.values()
-    for inner in inner_phases:
+    stale_phases = _list_first_phases(scheme, *VERSIONED_RULES)
+    for outer, inner in product(stale_phases[:1], stale_phases[1:]):
         yield Finding(
             "D082",
-            f"`{inner.axis}` is `{term_name(inner.term)}`, and `{outer.axis}` is "
-            f"`{term_name(outer.term)}`",
+            f"`{inner.axis}` is `{inner.name}`, and `{outer.axis}` is `{outer.name}`",
             inner.path,
             expected="at most one axis that is `asynchronous` or `hogwild`",
             help="only one axis can determine a replica's staleness; make one of them "
@@ -120,21 +121,18 @@ def check_unreached_phases(scheme: Scheme) -> Iterator[Finding]:
 
 def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
     """Rejects any change of settings on an axis once it has started to gossip."""
-    first_gossip: dict[str, ClausePhase] = {}
-    for phase, _ in iter_phases(scheme, Gossip):
-        first_gossip.setdefault(phase.axis, phase)
-    for axis, gossip in first_gossip.items():
-        # Changes of the rule or the codec count too, not only changes of topology.
+    for gossip in _list_first_phases(scheme, Gossip):
+        # Changes of consistency and compression count too.
         later_phases = [
             phase
             for phase, _ in iter_phases(scheme, object)
-            if phase.axis == axis and phase.start > gossip.start
+            if phase.axis == gossip.axis and phase.start > gossip.start
         ]
         if later_phases:
             change = min(later_phases, key=lambda phase: phase.start)
             yield Finding(
                 "D059",
-                f"`gossip` over `{axis}` is followed by another phase at step "
+                f"`gossip` over `{gossip.axis}` is followed by another phase at step "
                 f"{change.start}: {NEVER_EQUAL}",
                 gossip.path,
                 expected="`gossip` from its first step to the end of the run, with one "
@@ -146,19 +144,18 @@ def check_changes_after_gossip(scheme: Scheme) -> Iterator[Finding]:
 
 def check_changes_after_divergence(scheme: Scheme) -> Iterator[Finding]:
     """Requires a rule that never equalizes the replicas to be the final phase."""
-    for rule, next_phase in iter_phase_changes(scheme, "consistency"):
-        if not (isinstance(rule.term, DIVERGING_RULES) or is_streaming(rule.term)):
+    for phase, next_phase in iter_phase_changes(scheme, "consistency"):
+        if not (isinstance(phase.term, DIVERGING_RULES) or is_streaming(phase.term)):
             continue
         reason = NEVER_EQUAL
-        if is_streaming(rule.term):
+        if is_streaming(phase.term):
             reason += " with `fragments`, `delay` or `merge`"
-        name = term_name(rule.term)
         yield Finding(
             "D059",
-            f"`{name}` over `{rule.axis}` is followed by another phase at step "
+            f"`{phase.name}` over `{phase.axis}` is followed by another phase at step "
             f"{next_phase.start}: {reason}",
-            rule.path,
-            expected=f"`{name}` as the last phase of its schedule",
+            phase.path,
+            expected=f"`{phase.name}` as the last phase of its schedule",
             help="put the other phases before it",
             labels=((next_phase.path, "the next phase"),),
         )
@@ -173,8 +170,8 @@ def check_server_changes(scheme: Scheme) -> Iterator[Finding]:
         if ParameterServer in (type(after.term), type(before.term)):
             yield Finding(
                 "D059",
-                f"`{term_name(after.term)}` over `{after.axis}` follows "
-                f"`{term_name(before.term)}`: a server owns the optimizer's "
+                f"`{after.name}` over `{after.axis}` follows "
+                f"`{before.name}`: a server owns the optimizer's "
                 "state, which cannot be moved during a run",
                 after.path,
                 expected="`parameter_server` for the whole run, or not at all",

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, PathLabel, SchemePath
-from diamond.dsl.legality.timeline import ClausePhase, Segment, iter_segments
+from diamond.dsl.legality.timeline import Segment, iter_segments
 from diamond.dsl.legality.training import get_batch_size
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.policy import Policy
@@ -46,54 +46,69 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
                 f"`replicas over {axis.name}`",
                 setting="every",
             )
-    batch_size = get_batch_size(scheme)
-    site_batch_size = None if batch_size is None else batch_size // axis.size
     for segment in iter_segments(scheme, *CLAUSES):
         if segment.axis == axis.name:
-            yield from _check_period(scheme.policy, segment)
-            yield from _check_snapshots(scheme.policy, segment, scheme.train)
-            yield from _check_examples(scheme.policy, segment, site_batch_size)
-            yield from _check_codec(scheme.policy, segment.codec)
+            yield from _check_segment(scheme, scheme.policy, segment, axis.size)
 
 
-def _get_period(segment: Segment) -> int:
-    """Returns the steps between exchanges. Gradients are exchanged at every step."""
-    return segment.period or 1
-
-
-def _locate_period(segment: Segment) -> SchemePath:
-    return (*segment.rule.path, "every") if segment.every else segment.rule.path
-
-
-def _check_period(policy: Policy, segment: Segment) -> Iterator[Finding]:
-    """Requires enough steps between two exchanges."""
-    period = _get_period(segment)
+def _check_segment(
+    scheme: Scheme, policy: Policy, segment: Segment, num_sites: int
+) -> Iterator[Finding]:
+    """Requires enough steps and examples between exchanges, and a listed codec."""
+    period = segment.period or 1  # Gradients are exchanged at every step.
+    period_path = segment.consistency.path
+    if segment.has_explicit_period:
+        period_path += ("every",)
     if period < policy.every:
         yield _report_violation(
-            f"`{term_name(segment.rule.term)}` over `{segment.axis}` exchanges every "
+            f"`{segment.consistency.name}` over `{segment.axis}` exchanges every "
             f"{period} steps, but the policy allows at most one exchange every "
             f"{policy.every} steps",
-            _locate_period(segment),
+            period_path,
             f"`local(every = {policy.every})`, or a longer period",
             setting="every",
+        )
+    if policy.every > 1 or policy.examples > 1:
+        yield from _check_snapshots(policy, segment, period, scheme.train)
+
+    # User-supplied data has no declared batch size, which counts as a violation.
+    batch_size = get_batch_size(scheme)
+    num_examples = (batch_size or 0) // num_sites * period
+    if policy.examples > 1 and num_examples < policy.examples:
+        amount = "an unknown number of" if batch_size is None else f"{num_examples:,}"
+        yield _report_violation(
+            f"a site trains on {amount} examples between two exchanges over "
+            f"`{segment.axis}`, but the policy requires {policy.examples:,}",
+            period_path,
+            "a longer period, or a larger `batch`",
+            setting="examples",
+        )
+
+    # Codecs match by type, regardless of arguments. An empty list permits all codecs.
+    allowed_codecs = {type(term): term_name(term) for term in policy.compression}
+    if allowed_codecs and type(segment.compression.term) not in allowed_codecs:
+        yield _report_violation(
+            "the policy does not allow `compression = "
+            f"{segment.compression.name}` over `{segment.axis}`",
+            segment.compression.path,
+            join_words(allowed_codecs.values()),
+            setting="compression",
         )
 
 
 def _check_snapshots(
-    policy: Policy, segment: Segment, train: Train
+    policy: Policy, segment: Segment, period: int, train: Train
 ) -> Iterator[Finding]:
     """Requires evaluations and checkpoints to coincide with exchanges.
 
     Both expose the current parameters of each site.
     """
-    if policy.every <= 1 and policy.examples <= 1:
-        return
-    period = _get_period(segment)
     expected = f"a multiple of {period} steps"
     # A rule counts its period from the start of its phase, not from step 0.
-    is_shifted = segment.rule.start % period != 0
+    start = segment.consistency.start
+    is_shifted = start % period != 0
     if is_shifted:
-        expected += f", also for the start of the phase at step {segment.rule.start}"
+        expected += f", also for the start of the phase at step {start}"
     for name, every in (("evaluate", train.evaluate), ("checkpoint", train.checkpoint)):
         if every is None:
             continue
@@ -106,42 +121,6 @@ def _check_snapshots(
                 expected,
                 setting="every" if policy.every > 1 else "examples",
             )
-
-
-def _check_examples(
-    policy: Policy, segment: Segment, site_batch_size: int | None
-) -> Iterator[Finding]:
-    """Requires a site to train on enough examples between two exchanges."""
-    if policy.examples <= 1:
-        return
-    # User-supplied data has no declared batch size, which counts as a violation.
-    amount = "an unknown number of"
-    if site_batch_size is not None:
-        num_examples = site_batch_size * _get_period(segment)
-        if num_examples >= policy.examples:
-            return
-        amount = f"{num_examples:,}"
-    yield _report_violation(
-        f"a site trains on {amount} examples between two exchanges over "
-        f"`{segment.axis}`, but the policy requires {policy.examples:,}",
-        _locate_period(segment),
-        "a longer period, or a larger `batch`",
-        setting="examples",
-    )
-
-
-def _check_codec(policy: Policy, codec: ClausePhase) -> Iterator[Finding]:
-    """Requires one of the codecs that the policy lists."""
-    # Codecs match by type, regardless of arguments. An empty list permits all codecs.
-    allowed_codecs = {type(term): term_name(term) for term in policy.compression}
-    if allowed_codecs and type(codec.term) not in allowed_codecs:
-        yield _report_violation(
-            "the policy does not allow `compression = "
-            f"{term_name(codec.term)}` over `{codec.axis}`",
-            codec.path,
-            join_words(allowed_codecs.values()),
-            setting="compression",
-        )
 
 
 def _report_violation(

@@ -69,7 +69,7 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
             "`adapt` freezes most of them",
             setting_path,
             help="use another codec, such as `sign`",
-            labels=((codec.path, "`onebit` here"),),
+            labels=(codec.label,),
         )
     if scheme.train.pretrained is None:
         yield Finding(

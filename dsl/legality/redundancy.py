@@ -9,7 +9,7 @@ gradient.
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding
-from diamond.dsl.legality.sites import find_site_axis, get_correction, get_partition
+from diamond.dsl.legality.sites import find_site_axis, get_partition
 from diamond.dsl.legality.timeline import (
     ClausePhase,
     TermT,
@@ -19,11 +19,10 @@ from diamond.dsl.legality.timeline import (
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
-from diamond.dsl.vocabulary.consistency import Scaffold, Synchronous
+from diamond.dsl.vocabulary.consistency import Local, Scaffold, Synchronous
 from diamond.dsl.vocabulary.members import needs_server
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import SHARED_STATE_CODECS
 
 
@@ -77,7 +76,8 @@ def check_missed_rounds(scheme: Scheme) -> Iterator[Finding]:
     for block, _ in _iter_redundant_blocks(scheme, Quorum):
         path = ("replicas", block.axis, "redundancy")
         for phase in list_clause_phases(block, "consistency"):
-            if isinstance(get_correction(phase.term), Scaffold):
+            term = phase.term
+            if isinstance(term, Local) and isinstance(term.correction, Scaffold):
                 yield Finding(
                     "D170",
                     "`scaffold` requires all members to start each round from the same "
@@ -90,7 +90,7 @@ def check_missed_rounds(scheme: Scheme) -> Iterator[Finding]:
             if isinstance(phase.term, SHARED_STATE_CODECS):
                 yield Finding(
                     "D170",
-                    f"`{term_name(phase.term)}` updates shared state in every round, "
+                    f"`{phase.name}` updates shared state in every round, "
                     "but a late member misses rounds",
                     phase.path,
                     expected="a codec such as `int8` or `topk`, or no `quorum`",
@@ -100,7 +100,6 @@ def check_missed_rounds(scheme: Scheme) -> Iterator[Finding]:
 
 def check_coded_groups(scheme: Scheme) -> Iterator[Finding]:
     """Requires equal groups for gradient coding, which can read the same data."""
-    site_axis = find_site_axis(scheme)
     for block, coded in _iter_redundant_blocks(scheme, Coded):
         axis = next(axis for axis in scheme.mesh if axis.name == block.axis)
         path = ("replicas", axis.name, "redundancy")
@@ -114,7 +113,7 @@ def check_coded_groups(scheme: Scheme) -> Iterator[Finding]:
                 help="make the size of the axis a multiple of `stragglers` + 1",
                 labels=((("mesh", axis.name), "its size"),),
             )
-        if get_partition(scheme) and axis == site_axis:
+        if get_partition(scheme) and axis == find_site_axis(scheme):
             yield Finding(
                 "D175",
                 "`coded` gives the members of a group the same examples, but with a "

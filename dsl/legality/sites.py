@@ -10,10 +10,9 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.parallelism.ensemble import has_ensemble
 from diamond.dsl.legality.timeline import iter_phases, iter_segments
-from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import OneBit
-from diamond.dsl.vocabulary.consistency import Correction, Local, Proximal, Scaffold
+from diamond.dsl.vocabulary.consistency import Local, Proximal, Scaffold
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
@@ -50,11 +49,6 @@ def count_sites(scheme: Scheme) -> int:
 def get_partition(scheme: Scheme) -> Partition | None:
     """Returns the partition of the data, or None if it has or supports none."""
     return getattr(scheme.data, "partition", None)
-
-
-def get_correction(rule: object) -> Correction | None:
-    """Returns the drift correction of a consistency rule, if any."""
-    return rule.correction if isinstance(rule, Local) else None
 
 
 def check_partition(scheme: Scheme) -> Iterator[Finding]:
@@ -109,10 +103,9 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
     if data is None:
         return
     # Data sources name their path arguments differently, so search all strings.
-    values = {
-        field.name: getattr(data, field.name) for field in list_fields(type(data))
+    strings = {
+        name: value for name, value in vars(data).items() if isinstance(value, str)
     }
-    strings = {name: value for name, value in values.items() if isinstance(value, str)}
     per_site_arguments = [name for name, value in strings.items() if SITE in value]
     if not isinstance(get_partition(scheme), Files):
         for name in per_site_arguments:
@@ -172,38 +165,35 @@ def check_example_weights(scheme: Scheme) -> Iterator[Finding]:
 
 def check_scaffold(scheme: Scheme) -> Iterator[Finding]:
     """Requires a true mean of the replicas for SCAFFOLD."""
-    for segment in iter_segments(scheme, "centralization", "consistency"):
-        topology, rule = segment.topology, segment.rule
-        reduction = (
-            topology.term.reduce if isinstance(topology.term, AllReduce) else "mean"
-        )
-        if isinstance(get_correction(rule.term), Scaffold) and reduction != "mean":
-            yield Finding(
-                "D146",
-                f"`correction = scaffold` over `{segment.axis}` needs the mean of the "
-                f"replicas, which `reduce = {reduction}` does not compute",
-                (*rule.path, "correction"),
-                expected="`correction = proximal`, or `reduce = mean`",
-                help="change either setting",
-                labels=(((*topology.path, "reduce"), "here"),),
-            )
+    for segment in iter_segments(scheme):
+        match segment.centralization.term, segment.consistency.term:
+            case AllReduce(reduce), Local(correction=Scaffold()) if reduce != "mean":
+                yield Finding(
+                    "D146",
+                    f"`correction = scaffold` over `{segment.axis}` needs the mean of "
+                    f"the replicas, which `reduce = {reduce}` does not compute",
+                    (*segment.consistency.path, "correction"),
+                    expected="`correction = proximal`, or `reduce = mean`",
+                    help="change either setting",
+                    labels=(((*segment.centralization.path, "reduce"), "here"),),
+                )
 
 
 def check_proximal(scheme: Scheme) -> Iterator[Finding]:
     """Requires the full gradient of each replica for FedProx."""
-    for rule, local in iter_phases(scheme, Local):
+    for consistency, local in iter_phases(scheme, Local):
         if not isinstance(local.correction, Proximal):
             continue
         # The proximal term is added to the gradient. On any axis, a server leaves only
         # a shard of the gradient, and 1-bit Adam exchanges momentum instead.
-        for phase, term in iter_phases(scheme, ParameterServer, OneBit):
-            name = term_name(term)
+        for phase, _ in iter_phases(scheme, ParameterServer, OneBit):
             yield Finding(
                 "D146",
-                f"`correction = proximal` over `{rule.axis}` needs the gradient of "
-                f"each replica, which `{name}` over `{phase.axis}` does not compute",
-                (*rule.path, "correction"),
+                f"`correction = proximal` over `{consistency.axis}` needs the "
+                f"gradient of each replica, which `{phase.name}` over `{phase.axis}` "
+                "does not compute",
+                (*consistency.path, "correction"),
                 expected="`correction = scaffold`",
-                help=f"use `scaffold`, or replace `{name}`",
-                labels=((phase.path, f"`{name}` here"),),
+                help=f"use `scaffold`, or replace `{phase.name}`",
+                labels=(phase.label,),
             )

@@ -13,7 +13,6 @@ from diamond.dsl.legality.finding import (
     Finding,
 )
 from diamond.dsl.legality.timeline import (
-    MODE_CLAUSES,
     ClausePhase,
     iter_phases,
     iter_segments,
@@ -30,67 +29,70 @@ def check_last_fragments(scheme: Scheme) -> Iterator[Finding]:
     `delay` steps later.
     """
     num_steps = scheme.train.steps
-    for segment in iter_segments(scheme, *MODE_CLAUSES):
-        phase = segment.rule
-        rule = phase.term
-        if not (isinstance(rule, Local) and is_streaming(rule)):
+    for segment in iter_segments(scheme):
+        phase = segment.consistency
+        local = phase.term
+        if not (isinstance(local, Local) and is_streaming(local)):
             continue
         if not segment.outlasts(num_steps):
             continue
-        if rule.every % rule.fragments or rule.delay > compute_max_delay(rule):
+        if local.every % local.fragments or local.delay > compute_max_delay(local):
             continue  # Reported by `check_arguments`.
-        interval = rule.every // rule.fragments
+        interval = local.every // local.fragments
         num_remaining = num_steps - phase.start
-        if num_remaining < rule.every + rule.delay:
-            yield _warn_never_averaged(phase, rule, num_remaining)
+        if num_remaining < local.every + local.delay:
+            yield _warn_never_averaged(phase, local, num_remaining)
         # `check_merge` already warns about `merge = 1`.
-        elif (num_remaining - rule.delay) % interval and rule.merge < 1:
-            yield _warn_unaligned_end(phase, rule, num_steps)
+        elif (num_remaining - local.delay) % interval and local.merge < 1:
+            yield _warn_unaligned_end(phase, local, num_steps)
 
 
 def _warn_never_averaged(
-    phase: ClausePhase, rule: Local, num_remaining: int
+    phase: ClausePhase, local: Local, num_remaining: int
 ) -> Finding:
     """Warns that `num_remaining` steps are too few to apply every fragment once."""
-    interval = rule.every // rule.fragments
-    num_applied = (num_remaining - rule.delay) // interval
+    interval = local.every // local.fragments
+    num_applied = (num_remaining - local.delay) // interval
     if num_applied > 0:
         event = (
-            f"{rule.fragments - num_applied} of {rule.fragments} fragments of the "
+            f"{local.fragments - num_applied} of {local.fragments} fragments of the "
             f"model are never averaged over `{phase.axis}`: the first exchange of the "
             "last one"
         )
-        apply_step = rule.every + rule.delay
+        apply_step = local.every + local.delay
     else:
         event = (
             f"the replicas over `{phase.axis}` are never averaged: the first exchange"
         )
-        apply_step = interval + rule.delay
+        apply_step = interval + local.delay
     return Finding(
         "D062",
         f"{event} is applied {apply_step} steps after `local` begins, but only "
         f"{num_remaining} are left",
         (*phase.path, "every"),
-        expected=f"`steps` of `train` at least {phase.start + rule.every + rule.delay}",
+        expected="`steps` of `train` at least "
+        f"{phase.start + local.every + local.delay}",
         help="raise `steps` of `train`, or lower `every`",
         labels=(RUN_LENGTH_LABEL,),
         severity="warning",
     )
 
 
-def _warn_unaligned_end(phase: ClausePhase, rule: Local, num_steps: int) -> Finding:
+def _warn_unaligned_end(phase: ClausePhase, local: Local, num_steps: int) -> Finding:
     """Warns that a run of `num_steps` steps ends between the arrivals of two means."""
-    interval = rule.every // rule.fragments
+    interval = local.every // local.fragments
     num_sent, steps_since_send = divmod(num_steps - phase.start, interval)
-    aligned_end = num_steps - steps_since_send + rule.delay
-    if steps_since_send < rule.delay:
+    aligned_end = num_steps - steps_since_send + local.delay
+    if steps_since_send < local.delay:
         # The last mean is still in flight, so align with the one before it.
         aligned_end -= interval
-        fragment = f"fragment {(num_sent - 1) % rule.fragments + 1} of {rule.fragments}"
-        subject = fragment if rule.fragments > 1 else "it"
+        fragment = (
+            f"fragment {(num_sent - 1) % local.fragments + 1} of {local.fragments}"
+        )
+        subject = fragment if local.fragments > 1 else "it"
         message = (
             f"the last exchange over `{phase.axis}` is lost: {subject} is sent at step "
-            f"{num_steps - steps_since_send - 1} and would be applied {rule.delay} "
+            f"{num_steps - steps_since_send - 1} and would be applied {local.delay} "
             f"steps later, but the run ends after step {num_steps - 1}"
         )
     else:
@@ -99,10 +101,10 @@ def _warn_unaligned_end(phase: ClausePhase, rule: Local, num_steps: int) -> Find
             f"over `{phase.axis}`: the replicas differ at the end in all fragments, "
             f"and evaluation uses their average"
         )
-    unit = "fragment" if rule.fragments > 1 else "exchange"
+    unit = "fragment" if local.fragments > 1 else "exchange"
     timing = f"one {unit} every {interval} steps"
-    if rule.delay:
-        timing += f", applied {rule.delay} steps later"
+    if local.delay:
+        timing += f", applied {local.delay} steps later"
     return Finding(
         "D063",
         message,
@@ -113,48 +115,45 @@ def _warn_unaligned_end(phase: ClausePhase, rule: Local, num_steps: int) -> Find
     )
 
 
-def check_streaming_state(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects averaging or resetting the optimizer state of a streaming axis."""
-    for phase, rule in iter_phases(scheme, Local):
-        if is_streaming(rule) and rule.state != "keep":
+def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects settings that need equal replicas while an axis is streaming.
+
+    These are averaging or resetting the optimizer state, and any second *loose* axis,
+    meaning one whose replicas may also diverge.
+    """
+    loose_segments = [segment for segment in iter_segments(scheme) if segment.is_loose]
+    for phase, local in iter_phases(scheme, Local):
+        if not is_streaming(local):
+            continue
+        streaming_path = (*phase.path, _find_streaming_argument(local))
+        if local.state != "keep":
             yield Finding(
                 "D058",
-                f"`state = {rule.state}` of `local` over `{phase.axis}` cannot be "
+                f"`state = {local.state}` of `local` over `{phase.axis}` cannot be "
                 "combined with `fragments`, `delay` or `merge`: with these, the "
                 "replicas are never equal",
                 (*phase.path, "state"),
                 expected="`keep`, the default",
                 help="remove `state`, or remove `fragments`, `delay` and `merge`",
-                labels=(
-                    ((*phase.path, _find_streaming_argument(rule)), "streaming here"),
-                ),
+                labels=((streaming_path, "streaming here"),),
             )
-
-
-def check_second_loose_axis(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects any other axis whose replicas may diverge while one is streaming."""
-    segments = iter_segments(scheme, *MODE_CLAUSES)
-    loose_segments = [segment for segment in segments if segment.is_loose]
-    for phase, rule in iter_phases(scheme, Local):
-        loose = next(
-            (segment for segment in loose_segments if segment.axis != phase.axis), None
-        )
-        if is_streaming(rule) and loose is not None:
+        others = (segment for segment in loose_segments if segment.axis != phase.axis)
+        if loose := next(others, None):
             yield Finding(
                 "D083",
                 f"`{phase.axis}` exchanges the model in fragments or with a delay, so "
                 f"its replicas are never equal, but `{loose.axis}`, which is "
-                f"`{loose.mode}`, needs equal replicas at its exchanges",
-                (*phase.path, _find_streaming_argument(rule)),
+                f"`{loose.algorithm.name}`, needs equal replicas at its exchanges",
+                streaming_path,
                 expected="no other loose axis",
                 help=f"remove `fragments`, `delay` and `merge`, or make `{loose.axis}` "
                 "synchronous",
-                labels=((loose.mode_path, f"`{loose.axis}` is `{loose.mode}` here"),),
+                labels=(loose.label,),
             )
 
 
-def _find_streaming_argument(rule: Local) -> str:
+def _find_streaming_argument(local: Local) -> str:
     """Returns the first argument that enables streaming, to point at in errors."""
-    if rule.fragments > 1:
+    if local.fragments > 1:
         return "fragments"
-    return "delay" if rule.delay else "merge"
+    return "delay" if local.delay else "merge"

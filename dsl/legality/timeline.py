@@ -17,23 +17,21 @@ from collections.abc import Iterator
 from itertools import combinations, pairwise, zip_longest
 from typing import TypeVar
 
-from diamond.dsl.legality.finding import CLAUSES, SchemePath
+from diamond.dsl.legality.finding import CLAUSES, PathLabel, SchemePath
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
+from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import (
     exchanges_gradients,
-    get_algorithm_name,
     get_exchange_period,
     is_loose,
 )
 
 TermT = TypeVar("TermT")
-# The two clauses that determine what an axis exchanges and how often.
-MODE_CLAUSES = ("centralization", "consistency")
 
 
 @record
@@ -53,6 +51,16 @@ class ClausePhase:
     term: object
     start: int
     stop: int | None
+
+    @property
+    def name(self) -> str:
+        """The name of the term in source text, e.g. `local`."""
+        return term_name(self.term)
+
+    @property
+    def label(self) -> PathLabel:
+        """A secondary location for findings, which points at the term."""
+        return self.path, f"`{self.name}` here"
 
 
 @record
@@ -74,50 +82,50 @@ class Segment:
     phases: dict[str, ClausePhase]
 
     @property
-    def topology(self) -> ClausePhase:
+    def centralization(self) -> ClausePhase:
         """The active phase of the centralization clause."""
         return self.phases["centralization"]
 
     @property
-    def rule(self) -> ClausePhase:
+    def consistency(self) -> ClausePhase:
         """The active phase of the consistency clause."""
         return self.phases["consistency"]
 
     @property
-    def codec(self) -> ClausePhase:
+    def compression(self) -> ClausePhase:
         """The active phase of the compression clause."""
         return self.phases["compression"]
 
     @property
     def period(self) -> int | None:
         """The steps between parameter exchanges, or None if gradients are sent."""
-        return get_exchange_period(self.topology.term, self.rule.term)
+        return get_exchange_period(self.centralization.term, self.consistency.term)
 
     @property
-    def every(self) -> int | None:
-        """The `every` argument of the rule, or None if the rule takes none."""
-        return getattr(self.rule.term, "every", None)
+    def has_explicit_period(self) -> bool:
+        """Whether an `every` argument sets the period."""
+        return hasattr(self.consistency.term, "every")
 
     @property
     def exchanges_gradients(self) -> bool:
         """Whether the replicas exchange gradients, not parameters."""
-        return exchanges_gradients(self.topology.term, self.rule.term)
+        return exchanges_gradients(self.centralization.term, self.consistency.term)
 
     @property
     def is_loose(self) -> bool:
         """Whether the replicas may hold different parameters after a step."""
-        return is_loose(self.topology.term, self.rule.term)
+        return is_loose(self.centralization.term, self.consistency.term)
 
     @property
-    def mode(self) -> str:
-        """The name of the exchange mode: `gossip`, or otherwise the rule."""
-        return get_algorithm_name(self.topology.term, self.rule.term)
+    def algorithm(self) -> ClausePhase:
+        """The phase that names the exchange: `gossip`, or otherwise the consistency."""
+        is_gossip = isinstance(self.centralization.term, Gossip)
+        return self.centralization if is_gossip else self.consistency
 
     @property
-    def mode_path(self) -> SchemePath:
-        """The path of the term that `mode` names."""
-        is_gossip = isinstance(self.topology.term, Gossip)
-        return self.topology.path if is_gossip else self.rule.path
+    def label(self) -> PathLabel:
+        """A secondary location for findings, which points at the algorithm."""
+        return self.algorithm.path, f"`{self.axis}` is `{self.algorithm.name}` here"
 
     def outlasts(self, num_steps: int) -> bool:
         """Whether the segment starts within a run and extends past its end."""
@@ -179,6 +187,9 @@ def iter_phases(
 def list_segments(replicas: Replicas, *clauses: str) -> list[Segment]:
     """Splits the steps of an axis wherever one of the given clauses changes.
 
+    The default clauses are centralization and consistency, which determine what an axis
+    exchanges and how often.
+
     Example:
         >>> from diamond.dsl.vocabulary import Int8, NoCompression, Scheduled
         >>> codec = Scheduled(((NoCompression(), 5), (Int8(), None)))
@@ -187,6 +198,7 @@ def list_segments(replicas: Replicas, *clauses: str) -> list[Segment]:
         >>> [segment.format_steps() for segment in segments]
         ['from step 0 to 4', 'from step 5 on']
     """
+    clauses = clauses or ("centralization", "consistency")
     schedules = {clause: list_clause_phases(replicas, clause) for clause in clauses}
     starts = sorted({phase.start for phases in schedules.values() for phase in phases})
     segments = []
@@ -209,14 +221,14 @@ def iter_phase_changes(
 
 
 def iter_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
-    """Yields the segments of every replica axis of the mesh."""
+    """Yields the `list_segments` of every replica axis of the mesh."""
     for replicas in sort_replicas(scheme):
         yield from list_segments(replicas, *clauses)
 
 
 def iter_nested_segments(scheme: Scheme) -> Iterator[tuple[Segment, Segment]]:
-    """Yields `(outer, inner)` segments of `MODE_CLAUSES` that share a step."""
-    timelines = [list_segments(block, *MODE_CLAUSES) for block in sort_replicas(scheme)]
+    """Yields `(outer, inner)` segments of two axes that share a step."""
+    timelines = [list_segments(block) for block in sort_replicas(scheme)]
     for outer, inner in combinations(timelines, 2):
         # Both lists tile the run in step order, so advancing whichever segment ends
         # first visits every overlapping pair in linear time.

@@ -13,8 +13,8 @@ from diamond.dsl.legality.finding import (
     CLAUSES,
     RUN_LENGTH_LABEL,
     Finding,
-    PathLabel,
     SchemePath,
+    label_size,
     suggest_multiple,
     warn_no_effect,
 )
@@ -81,23 +81,20 @@ def check_schedule_lengths(scheme: Scheme) -> Iterator[Finding]:
     num_steps = scheme.train.steps
     for path, schedule in _iter_schedules(scheme):
         ends = _find_stage_ends(schedule)
-        late_arguments = [
-            name
-            for name, margin in MIN_STEPS_AFTER.items()
-            if ends.get(name, 0) + margin > num_steps
-        ]
-        if late_arguments:
-            name = late_arguments[0]
+        for name, margin in MIN_STEPS_AFTER.items():
+            if ends.get(name, 0) + margin <= num_steps:
+                continue
             yield Finding(
                 "D053",
                 f"`{name}` of `{schedule.name}` ends at step {ends[name]}, but the "
                 f"run has {num_steps} steps",
                 (*path, name),
-                expected=f"at most {num_steps - MIN_STEPS_AFTER[name]} steps",
+                expected=f"at most {num_steps - margin} steps",
                 help="shorten it, unless you will continue the run with more `steps`",
                 labels=(RUN_LENGTH_LABEL,),
                 severity="warning",
             )
+            break  # One warning per schedule is enough.
 
 
 def check_schedule_warmups(scheme: Scheme) -> Iterator[Finding]:
@@ -131,11 +128,7 @@ def check_batch_size(scheme: Scheme) -> Iterator[Finding]:
     # The compiler checks user-supplied data.
     if batch_size is not None and batch_size % divisor:
         factors = [f"{axis.name} {axis.size}" for axis in batch_axes]
-        labels: list[PathLabel] = [
-            (("mesh", axis.name), f"{axis.size} members")
-            for axis in batch_axes
-            if axis.size > 1
-        ]
+        labels = [label_size(axis, "members") for axis in batch_axes if axis.size > 1]
         if num_microbatches > 1:
             labels.append((("train", "accumulate"), "microbatches"))
             factors.append(f"accumulate {num_microbatches}")
@@ -220,7 +213,7 @@ def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
         reason = "it exchanges Adam's momentum, not gradients"
         yield _report_clip_conflict(phase, reason, alternative="sign")
     for segment in iter_segments(scheme, *CLAUSES):
-        codec = segment.codec.term
+        codec = segment.compression.term
         # A sparse codec accumulates unsent gradients in its error-feedback residual.
         if (
             segment.exchanges_gradients
@@ -231,18 +224,17 @@ def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
                 "it sends the accumulated gradients of many steps at once, which "
                 "clipping would mostly discard"
             )
-            yield _report_clip_conflict(segment.codec, reason, alternative="int8")
+            yield _report_clip_conflict(segment.compression, reason, alternative="int8")
 
 
 def _report_clip_conflict(phase: ClausePhase, reason: str, alternative: str) -> Finding:
-    name = term_name(phase.term)
     return Finding(
         "D140",
-        f"`clip` cannot be combined with `{name}` over `{phase.axis}`: {reason}",
+        f"`clip` cannot be combined with `{phase.name}` over `{phase.axis}`: {reason}",
         ("train", "clip"),
         expected=f"`{alternative}` over `{phase.axis}`",
         help=f"remove `clip`, or use `{alternative}`",
-        labels=((phase.path, f"`{name}` here"),),
+        labels=(phase.label,),
     )
 
 

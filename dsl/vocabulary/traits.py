@@ -10,7 +10,7 @@ automatically. An axis is "loose" if its replicas may differ after a step.
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Consistency, Local, Synchronous
-from diamond.dsl.vocabulary.tables import COMPRESSION, CONSISTENCY, term_name
+from diamond.dsl.vocabulary.tables import COMPRESSION, CONSISTENCY
 
 Terms = tuple[type, ...]
 GRADIENT_RULES: Terms = tuple(
@@ -75,11 +75,6 @@ def get_exchange_period(centralization: object, rule: object) -> int | None:
         return int(getattr(rule, "every", 1))
     # Gossip mixes parameters even under `Synchronous`.
     return 1 if isinstance(centralization, Gossip) else None
-
-
-def get_algorithm_name(centralization: object, rule: object) -> str:
-    """Returns an axis's algorithm name for messages: `gossip`, or the rule's name."""
-    return term_name(centralization if isinstance(centralization, Gossip) else rule)
 
 
 def is_power_of_two(number: int) -> bool:

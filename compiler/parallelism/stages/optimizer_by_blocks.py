@@ -102,14 +102,15 @@ def vmap_over_blocks(
     return optax.GradientTransformation(init, update)
 
 
-def unstack_blocks(params: Tree, num_blocks: int) -> Tree:
+def unstack_blocks(params: Tree) -> Tree:
     """Returns `ShapeDtypeStruct`s of the unstacked model, given stacked `params`.
 
     Example:
         >>> stacked = {"blocks": {"w": jax.ShapeDtypeStruct((2, 3), "float32")}}
-        >>> unstack_blocks(stacked, 2)["blocks"]["1"]["w"].shape
+        >>> unstack_blocks(stacked)["blocks"]["1"]["w"].shape
         (3,)
     """
+    num_blocks = jax.tree.leaves(params[BLOCKS])[0].shape[0]
     shapes = jax.eval_shape(_take_first_block, params)
     return {**shapes, BLOCKS: {str(i): shapes[BLOCKS] for i in range(num_blocks)}}
 

@@ -19,6 +19,7 @@ from diamond.dsl.legality.finding import (
     PathLabel,
     SchemePath,
     format_names,
+    label_size,
     suggest_multiple,
     warn_no_effect,
 )
@@ -188,7 +189,7 @@ def _check_any_sharded(
         return
     # Suggest a rule for a weight matrix rather than for a bias.
     example = max(params, key=lambda param: len(param.shape)).path
-    labels = _label_axis_size(axis)
+    labels: tuple[PathLabel, ...] = (label_size(axis),)
     if scheme.shards:
         labels += ((("shards", "0"), "this rule names no sharded dim"),)
     yield Finding(
@@ -216,7 +217,7 @@ def _check_parameter(
     else:
         path = ("parallelism", axis.name)
         yield from _check_single_sharded_dim(
-            param.names, f"`{param.path}`", path, _label_axis_size(axis)
+            param.names, f"`{param.path}`", path, (label_size(axis),)
         )
     num_dims = len(param.shape)
     if len(names) != num_dims:
@@ -242,9 +243,5 @@ def _check_parameter(
                 expected=suggest_multiple(size, axis.size),
                 help="change the model, or the size of the axis, or write `_` for "
                 "this dim in a `shard` rule",
-                labels=_label_axis_size(axis),
+                labels=(label_size(axis),),
             )
-
-
-def _label_axis_size(axis: Axis) -> tuple[PathLabel, ...]:
-    return ((("mesh", axis.name), f"{axis.size} devices"),)

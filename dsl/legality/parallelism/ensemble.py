@@ -75,8 +75,8 @@ def has_ensemble(scheme: Scheme) -> bool:
     return any(isinstance(block.strategy, Ensemble) for block in scheme.parallelism)
 
 
-def check_distill_has_ensemble(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects `distill` if there is no ensemble to act as the teacher."""
+def check_distill(scheme: Scheme) -> Iterator[Finding]:
+    """Requires an ensemble that predicts class probabilities as the teacher."""
     if scheme.distill is not None and not has_ensemble(scheme):
         yield Finding(
             "D119",
@@ -87,10 +87,6 @@ def check_distill_has_ensemble(scheme: Scheme) -> Iterator[Finding]:
             help="remove `distill`, or add an ensemble",
             depends_on=(("parallelism",),),
         )
-
-
-def check_distill_loss(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects `distill` unless the model predicts a distribution over classes."""
     loss = scheme.train.loss
     if scheme.distill is not None and has_numeric_targets(loss):
         yield Finding(

@@ -8,7 +8,7 @@ routes each token to `top_k` of them. Given T tokens, an expert accepts at most
 import math
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import Finding, suggest_multiple
+from diamond.dsl.legality.finding import Finding, label_size, suggest_multiple
 from diamond.dsl.legality.timeline import iter_strategies
 from diamond.dsl.vocabulary.constraints import format_number
 from diamond.dsl.vocabulary.parallelism import Expert
@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 
 def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
-    """Requires the number of experts to be divisible by the axis size."""
+    """Requires the number of experts to fit the axis size and `top_k`."""
     for axis, moe in iter_strategies(scheme, Expert):
         if moe.experts % axis.size:
             yield Finding(
@@ -26,13 +26,8 @@ def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
                 ("parallelism", axis.name, "experts"),
                 expected=suggest_multiple(moe.experts, axis.size),
                 help=f"change `experts`, or the size of `{axis.name}`",
-                labels=((("mesh", axis.name), f"{axis.size} devices"),),
+                labels=(label_size(axis),),
             )
-
-
-def check_top_k(scheme: Scheme) -> Iterator[Finding]:
-    """Requires `top_k <= experts`."""
-    for axis, moe in iter_strategies(scheme, Expert):
         if moe.top_k > moe.experts:
             yield Finding(
                 "D111",

@@ -7,7 +7,7 @@ joined on a `key` column.
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import Finding
+from diamond.dsl.legality.finding import Finding, label_size
 from diamond.dsl.legality.models import DIGITS_SIDE
 from diamond.dsl.legality.timeline import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.data import Digits, Table
@@ -150,8 +150,5 @@ def check_column_count(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"a size of `{axis.name}` that divides {DIGITS_SIDE}",
                 help=f"change the size of `{axis.name}`, or give some of its devices "
                 "to a replica axis",
-                labels=(
-                    (("mesh", axis.name), f"{axis.size} devices"),
-                    (("data",), "8 x 8 images"),
-                ),
+                labels=(label_size(axis), (("data",), "8 x 8 images")),
             )

@@ -13,6 +13,7 @@ from diamond.dsl.legality.finding import (
     Finding,
     PathLabel,
     SchemePath,
+    label_size,
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import iter_active_strategies
@@ -46,12 +47,15 @@ def report_uneven_blocks(
         ("parallelism", axis.name),
         expected=suggest_multiple(num_blocks, num_chunks),
         help=advice,
-        labels=(*labels, label_stages(axis)),
+        labels=(*labels, label_size(axis, "stages")),
     )
 
 
-def check_chunks(scheme: Scheme) -> Iterator[Finding]:
-    """Requires `chunks > 1` if and only if the schedule is `interleaved`."""
+def check_interleaving(scheme: Scheme) -> Iterator[Finding]:
+    """Requires `chunks > 1` if and only if the schedule is `interleaved`.
+
+    That schedule also needs `microbatches` to be a multiple of the stage count.
+    """
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         path = ("parallelism", axis.name, "chunks")
         message = (
@@ -65,11 +69,6 @@ def check_chunks(scheme: Scheme) -> Iterator[Finding]:
         elif pipeline.schedule != "interleaved" and pipeline.chunks > 1:
             advice = "use `schedule = interleaved`, or remove `chunks`"
             yield Finding("D102", message, path, "`chunks = 1`", advice)
-
-
-def check_microbatch_groups(scheme: Scheme) -> Iterator[Finding]:
-    """Requires `microbatches` to be a multiple of the stage count if interleaved."""
-    for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         if pipeline.schedule == "interleaved" and pipeline.microbatches % axis.size:
             yield Finding(
                 "D103",
@@ -78,7 +77,7 @@ def check_microbatch_groups(scheme: Scheme) -> Iterator[Finding]:
                 ("parallelism", axis.name, "microbatches"),
                 expected=suggest_multiple(pipeline.microbatches, axis.size),
                 help="change `microbatches`, or use `schedule = one_f_one_b`",
-                labels=(label_stages(axis),),
+                labels=(label_size(axis, "stages"),),
             )
 
 
@@ -157,8 +156,3 @@ def report_stage_conflict(
         help=f"use {alternative}",
         labels=((("parallelism", axis.name), "the pipeline"),),
     )
-
-
-def label_stages(axis: Axis) -> PathLabel:
-    """Returns the label that points at the number of stages."""
-    return ("mesh", axis.name), f"{axis.size} stages"

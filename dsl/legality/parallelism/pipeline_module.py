@@ -12,9 +12,9 @@ from diamond.dsl.legality.finding import (
     USE_ZERO_ADVICE,
     Finding,
     SchemePath,
+    label_size,
 )
 from diamond.dsl.legality.parallelism.pipeline import (
-    label_stages,
     report_stage_conflict,
     report_uneven_blocks,
 )
@@ -60,27 +60,22 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
         ('D101', 'a multiple of 2, such as 2 or 4')
     """
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
-        yield from _check_other_strategies(scheme, axis)
+        # These strategies need the sharding-aware layers of built-in models.
+        strategies = iter_active_strategies(scheme, Tensor, Sequence, Features)
+        for sharding_axis, strategy in strategies:
+            yield report_stage_conflict(
+                axis,
+                ("parallelism", sharding_axis.name),
+                f"`{term_name(strategy)}`",
+                "the layers of your model do not support sharding",
+                "`zero` or replicas",
+            )
         yield from _check_parts(parts, axis)
         yield from _check_equal_blocks(parts, axis)
         num_blocks = len(parts.blocks)
         if not parts.missing_parts and num_blocks % (axis.size * pipeline.chunks):
             advice = f"change `blocks` of `{parts.name}`, or the size of `{axis.name}`"
             yield report_uneven_blocks(axis, pipeline, num_blocks, advice)
-
-
-def _check_other_strategies(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
-    """Rejects strategies that need the sharding-aware layers of built-in models."""
-    for sharding_axis, strategy in iter_active_strategies(
-        scheme, Tensor, Sequence, Features
-    ):
-        yield report_stage_conflict(
-            axis,
-            ("parallelism", sharding_axis.name),
-            f"`{term_name(strategy)}`",
-            "the layers of your model do not support sharding",
-            "`zero` or replicas",
-        )
 
 
 def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
@@ -176,4 +171,4 @@ def _report_bad_module(
 ) -> Finding:
     """Returns an error about user-defined code, located at the pipeline strategy."""
     path: SchemePath = ("parallelism", axis.name)
-    return Finding(code, message, path, expected, advice, (label_stages(axis),))
+    return Finding(code, message, path, expected, advice, (label_size(axis, "stages"),))

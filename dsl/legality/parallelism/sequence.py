@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import (
     Finding,
     format_near_multiples,
+    label_size,
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import iter_active_strategies
@@ -68,7 +69,7 @@ def check_token_count(scheme: Scheme) -> Iterator[Finding]:
                 help=f"change `context` of the model, or the size of `{axis.name}`",
                 labels=(
                     (("model", "context"), f"{model.context} tokens"),
-                    (("mesh", axis.name), f"{axis.size} devices"),
+                    label_size(axis),
                 ),
             )
 
@@ -108,10 +109,7 @@ def _check_heads_split(
                 f"{format_near_multiples(num_heads, divisor)}",
                 help=f"change `{argument}` of the model, or use `method = ring`, "
                 "which does not split heads",
-                labels=(
-                    (("model", argument), f"{num_heads} {noun}"),
-                    (("mesh", axis.name), f"{axis.size} devices"),
-                ),
+                labels=((("model", argument), f"{num_heads} {noun}"), label_size(axis)),
             )
 
 

@@ -8,7 +8,12 @@ compatibility with the model, the optimizer and asynchronous training.
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, suggest_multiple
+from diamond.dsl.legality.finding import (
+    USE_ZERO_ADVICE,
+    Finding,
+    label_size,
+    suggest_multiple,
+)
 from diamond.dsl.legality.timeline import (
     iter_active_strategies,
     iter_phases,
@@ -25,7 +30,7 @@ from diamond.dsl.vocabulary.parallelism import (
     Tensor,
     Zero,
 )
-from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import VERSIONED_RULES
 
@@ -48,23 +53,17 @@ def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def _iter_sharding_strategies(scheme: Scheme) -> Iterator[tuple[Axis, object]]:
-    """Yields `(axis, strategy)` except for ensembles, which hold complete models."""
-    for axis, strategy in iter_strategies(scheme, object):
-        if not isinstance(strategy, Ensemble):
-            yield axis, strategy
-
-
 def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
     """Requires all replica axes to precede all sharding axes in the mesh."""
     order = [axis.name for axis in scheme.mesh]
-    for axis, strategy in _iter_sharding_strategies(scheme):
+    for axis, strategy in iter_strategies(scheme, object):
         inner_axes = [
             replicas.axis
             for replicas in sort_replicas(scheme)
             if order.index(replicas.axis) > order.index(axis.name)
         ]
-        if inner_axes:
+        # The members of an ensemble are complete models.
+        if inner_axes and not isinstance(strategy, Ensemble):
             inner_axis = inner_axes[0]
             yield Finding(
                 "D091",
@@ -198,10 +197,7 @@ def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
                     ("parallelism", axis.name),
                     expected=suggest_multiple(count, axis.size),
                     help=f"change `{name}` of the model, or the size of `{axis.name}`",
-                    labels=(
-                        (("model", name), f"{count}"),
-                        (("mesh", axis.name), f"{axis.size} devices"),
-                    ),
+                    labels=((("model", name), f"{count}"), label_size(axis)),
                 )
 
 
@@ -212,8 +208,8 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
     """
     optimizer = scheme.train.optimizer
     reason = NOT_ELEMENTWISE.get(optimizer.name)
-    for axis, strategy in _iter_sharding_strategies(scheme):
-        if reason and axis.size > 1:
+    for axis, strategy in iter_active_strategies(scheme, object):
+        if reason and not isinstance(strategy, Ensemble):
             name = term_name(strategy)
             yield Finding(
                 "D080",
@@ -236,7 +232,7 @@ def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
         for phase, _ in iter_phases(scheme, *VERSIONED_RULES):
             yield Finding(
                 "D093",
-                f"`{term_name(phase.term)}` over `{phase.axis}` cannot be combined "
+                f"`{phase.name}` over `{phase.axis}` cannot be combined "
                 f"with `zero` over `{axis.name}`: stage {zero.stage} would have to "
                 "gather older versions of the parameters in each step",
                 phase.path,

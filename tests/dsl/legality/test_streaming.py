@@ -2,10 +2,11 @@
 
 import itertools
 import pickle
+from dataclasses import replace
 
 import pytest
 
-from diamond.compiler.passes.begin_plan import TaskShapes, begin_plan
+from diamond.compiler.passes.begin_plan import begin_plan
 from diamond.compiler.passes.place_exchanges import place_exchanges
 from diamond.compiler.plan import APPLY_PENDING, Exchange, TensorSpec
 from diamond.dsl.legality import Finding, LegalityError, check_legality, check_tensors
@@ -26,8 +27,8 @@ TENSORS = tuple(TensorSpec(f"layer/{i}/w", (2,), "float32") for i in range(12))
 
 
 def exchanges_of(scheme: Scheme) -> list[Exchange]:
-    shapes = TaskShapes(TENSORS, (), False, (), 0, 8, 0, None)
-    placed = place_exchanges(begin_plan(scheme, shapes)).exchanges
+    plan = replace(begin_plan(scheme, batch_size=8), tensors=TENSORS)
+    placed = place_exchanges(plan).exchanges
     return [each for each in placed if each.subject == "parameters"]
 
 
