@@ -9,6 +9,7 @@ all earlier keys and values in the cache.
 import codecs
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,28 +32,30 @@ INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
 
 
 class KVCache(NamedTuple):
-    """Cached keys and values, each `[layers, 1, tokens, kv_heads, head_dim]`."""
+    """The keys and values of one layer, each `[1, tokens, kv_heads, head_dim]`."""
 
     keys: jax.Array
     values: jax.Array
 
 
+@dataclass(eq=False)
 class CachedAttention:
-    """Attention of one token over a KV cache, valid for a single forward pass.
+    """Stands in for one layer's `SequenceGroup` while a single token is decoded.
 
     Attributes:
-        size: Capacity of the cache, in tokens.
         position: Index of the current token, an int32 scalar.
-        cache: Keys and values so far. Every call of `attend` updates one layer.
+        cache: Keys and values so far. `attend` adds those of the current token.
         window: Size of the sliding attention window, or None for full attention.
     """
 
-    def __init__(self, position: jax.Array, cache: KVCache, window: int | None) -> None:
-        self.size = cache.keys.shape[2]
-        self.position = position
-        self.cache = cache
-        self.window = window
-        self._layer_index = 0
+    position: jax.Array
+    cache: KVCache
+    window: int | None
+
+    @property
+    def size(self) -> int:
+        """`SequenceGroup.size`, the number of shards. Here each token is one."""
+        return self.cache.keys.shape[1]
 
     def select_local(self, rows: Any) -> jax.Array:
         """Selects the current token's row from a table such as position embeddings."""
@@ -61,21 +64,18 @@ class CachedAttention:
     def attend(self, q: jax.Array, k: jax.Array, v: jax.Array, _: Any) -> jax.Array:
         """Caches the token's key and value, and attends to all visible positions.
 
-        Layers must call this once each, in order. `q` and the result have shape
-        `[1, 1, heads, head_dim]`, while `k` and `v` have `kv_heads` heads.
+        `q` and the result have shape `[1, 1, heads, head_dim]`, while `k` and `v` have
+        `kv_heads` heads.
         """
-        start = (self._layer_index, 0, self.position, 0, 0)
         self.cache = KVCache(
-            jax.lax.dynamic_update_slice(self.cache.keys, k[None], start),
-            jax.lax.dynamic_update_slice(self.cache.values, v[None], start),
+            jax.lax.dynamic_update_slice_in_dim(self.cache.keys, k, self.position, 1),
+            jax.lax.dynamic_update_slice_in_dim(self.cache.values, v, self.position, 1),
         )
-        keys, values = (jnp.swapaxes(x[self._layer_index], 1, 2) for x in self.cache)
-        self._layer_index += 1
-        _, _, num_heads, head_dim = q.shape
-        q = jnp.swapaxes(q, 1, 2) / head_dim**0.5
-        q = split_heads(q, keys.shape[1], 1)
+        keys, values = (jnp.swapaxes(x, 1, 2) for x in self.cache)
+        queries = jnp.swapaxes(q, 1, 2) / q.shape[-1] ** 0.5
+        queries = split_heads(queries, keys.shape[1], 1)
         # b: batch, h: KV head, g: query head in its group, q/k: token, d: head_dim.
-        scores = fp32_einsum("bhgqd,bhkd->bhgqk", q, keys)
+        scores = fp32_einsum("bhgqd,bhkd->bhgqk", queries, keys)
         # The cache has a static shape, so slots that are not filled yet must be masked.
         distance = self.position - jnp.arange(self.size)
         is_visible = distance >= 0
@@ -83,9 +83,7 @@ class CachedAttention:
             is_visible &= distance < self.window
         weights = jax.nn.softmax(jnp.where(is_visible, scores, -jnp.inf), axis=-1)
         output = fp32_einsum("bhgqk,bhkd->bhgqd", weights.astype(values.dtype), values)
-        return jnp.swapaxes(output.reshape(1, num_heads, 1, -1), 1, 2).astype(
-            values.dtype
-        )
+        return output.reshape(q.shape).astype(values.dtype)
 
 
 def sample_text(
@@ -144,7 +142,7 @@ def sample_text(
 
 
 class _ByteTokenizer:
-    """Treats each UTF-8 byte as a token."""
+    """Treats each UTF-8 byte as a token. Byte-level data has no `separator`."""
 
     vocab_size = BYTE_VOCAB_SIZE
 
@@ -153,10 +151,7 @@ class _ByteTokenizer:
 
     def decode(self, prompt_ids: list[int], tokens: Iterable[int]) -> Iterator[str]:
         # The incremental decoder buffers the bytes of an unfinished character.
-        decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        for token in tokens:
-            yield decoder.decode(bytes([token]))
-        yield decoder.decode(b"", final=True)
+        return codecs.iterdecode((bytes([t]) for t in tokens), "utf-8", "replace")
 
 
 class _SubwordTokenizer:
@@ -237,32 +232,32 @@ def sample_tokens(
             f"generated text have {length} tokens"
         )
 
-    @jax.jit
+    @jax.jit(donate_argnames="caches")
     def step(
-        params: Params, token: jax.Array, position: jax.Array, cache: KVCache
-    ) -> tuple[jax.Array, KVCache]:
-        """Feeds one token, and returns the sampled next token and the new cache."""
+        params: Params, token: jax.Array, position: jax.Array, caches: list[KVCache]
+    ) -> tuple[jax.Array, list[KVCache]]:
+        """Feeds one token, and returns the sampled next token and the new caches."""
         module = model.merge(params)
-        attention = CachedAttention(position, cache, config.window)
-        module.sequence = attention
-        for block in module.blocks:
-            block.attention.sequence = attention
+        layers = [CachedAttention(position, cache, config.window) for cache in caches]
+        module.sequence_group = layers[0]  # Any of them can select a position's row.
+        for block, layer in zip(module.blocks, layers, strict=True):
+            block.attention.sequence_group = layer
         logits = module(token[None, None])[0, 0, :vocab_size]
-        key = jax.random.fold_in(jax.random.key(seed), position)
+        caches = [layer.cache for layer in layers]
         if temperature == 0:
-            return jnp.argmax(logits), attention.cache
-        return jax.random.categorical(key, logits / temperature), attention.cache
+            return jnp.argmax(logits), caches
+        key = jax.random.fold_in(jax.random.key(seed), position)
+        return jax.random.categorical(key, logits / temperature), caches
 
     num_kv_heads = config.kv_heads or config.heads
     head_dim = config.head_dim or config.width // config.heads
-    shape = (config.layers, 1, length, num_kv_heads, head_dim)
-    empty = jnp.zeros(shape, params["embed"].dtype)
-    cache = KVCache(empty, empty)
+    shape = (config.layers, 2, 1, length, num_kv_heads, head_dim)
+    caches = [KVCache(*layer) for layer in jnp.zeros(shape, params["embed"].dtype)]
     params = jax.device_put(params)
     # The prompt is fed one token at a time too, so only one shape is compiled.
     token = prompt[0]
     for position in range(length - 1):
-        next_token, cache = step(params, jnp.int32(token), jnp.int32(position), cache)
+        next_token, caches = step(params, jnp.int32(token), jnp.int32(position), caches)
         if position + 1 < len(prompt):
             token = prompt[position + 1]
         else:
