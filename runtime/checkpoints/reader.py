@@ -87,8 +87,8 @@ class CheckpointReader:
             SetupError: If an I/O error prevents verifying a step.
         """
 
-        def warn(step: int, error: CorruptCheckpointError) -> None:
-            self._warn(f"the checkpoint of step {step} is corrupt: {error}")
+        def warn(step: int, reason: str) -> None:
+            self._warn(f"the checkpoint of step {step} is corrupt: {reason}")
 
         return self._peers.run_on_first(lambda: self._find_latest_intact(warn))
 
@@ -288,9 +288,7 @@ class CheckpointReader:
         # Ranks must agree, or a rank that retries would wait for the others forever.
         return all(self._peers.all_gather(self._is_complete(step)))
 
-    def _find_latest_intact(
-        self, on_corrupt: Callable[[int, CorruptCheckpointError], None]
-    ) -> int | None:
+    def _find_latest_intact(self, on_corrupt: Callable[[int, str], None]) -> int | None:
         """Verifies steps from newest to oldest, and returns the first that passes."""
         corrupt_steps: set[int] = set()
         while True:
@@ -305,7 +303,7 @@ class CheckpointReader:
             except CorruptCheckpointError as error:
                 if self._is_complete(newest):  # Otherwise a live run just deleted it.
                     corrupt_steps.add(newest)
-                    on_corrupt(newest, error)
+                    on_corrupt(newest, str(error))
             else:
                 return newest
         if corrupt_steps:

@@ -24,11 +24,7 @@ from orbax.checkpoint.experimental import v1 as ocp
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime import files
 from diamond.runtime.checkpoints import leaves, manifest
-from diamond.runtime.checkpoints.manifest import (
-    STATE_DIR,
-    CorruptCheckpointError,
-    Manifest,
-)
+from diamond.runtime.checkpoints.manifest import STATE_DIR, Manifest
 from diamond.runtime.checkpoints.reader import CheckpointReader, wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
 
@@ -81,10 +77,7 @@ class CheckpointStore(CheckpointReader):
                 if not self._is_complete(step):
                     _delete_step(path)
                 if path.is_symlink() or (path.exists() and not path.is_dir()):
-                    corruption = CorruptCheckpointError(
-                        f"{path}: {files.NOT_A_DIRECTORY}"
-                    )
-                    self._quarantine(step, corruption)
+                    self._quarantine(step, f"{path}: {files.NOT_A_DIRECTORY}")
         try:
             return self._find_latest_intact(self._quarantine)
         except RunError as error:
@@ -118,8 +111,8 @@ class CheckpointStore(CheckpointReader):
                 raise SetupError(
                     f"{self.directory} has too little space for a checkpoint "
                     f"({format_bytes(needed_bytes)} needed, "
-                    f"{format_bytes(free_bytes)} free); choose a directory on "
-                    "another disk with --out"
+                    f"{format_bytes(free_bytes)} free); choose an output directory on "
+                    "another disk"
                 )
 
         self._peers.run_on_first(check_disk)
@@ -128,7 +121,9 @@ class CheckpointStore(CheckpointReader):
         """Saves a state, blocking until it is durable, and deletes old steps.
 
         Args:
-            step: Number of completed training steps. Overwrites an existing save.
+            step: Number of completed training steps, at least the newest saved one. An
+                existing save of it is deleted first, so a crash falls back to the
+                previous step.
             state: A pytree of JAX arrays, NumPy arrays and Python scalars.
             meta: JSON-serializable metadata, later returned by `metadata`.
 
@@ -166,7 +161,7 @@ class CheckpointStore(CheckpointReader):
             self._peers.run_on_first(commit)
         return path
 
-    def _quarantine(self, step: int, corruption: CorruptCheckpointError) -> None:
+    def _quarantine(self, step: int, reason: str) -> None:
         """Renames a corrupt step so that it is ignored but can still be inspected."""
         path = self.path(step)
         renamed = path.with_suffix(".damaged")
@@ -177,7 +172,7 @@ class CheckpointStore(CheckpointReader):
         path.rename(renamed)
         self._warn(
             f"the checkpoint of step {step} is corrupt and was renamed to "
-            f"{renamed.name}: {corruption}"
+            f"{renamed.name}: {reason}"
         )
 
 
@@ -188,10 +183,9 @@ def _delete_step(path: Path) -> None:
     # The manifest goes first, so that a half-deleted step is incomplete, not corrupt.
     (path / manifest.NAME).unlink(missing_ok=True)
     (path / manifest.PARTIAL).unlink(missing_ok=True)
-    # The wildcard also matches Orbax's temporary directories.
-    for entry in path.glob(f"{STATE_DIR}*"):
+    for entry in (path / STATE_DIR, *path.glob(f"{STATE_DIR}.orbax-checkpoint-tmp*")):
         if entry.is_symlink() or not entry.is_dir():
-            entry.unlink()
+            entry.unlink(missing_ok=True)
         else:
             shutil.rmtree(entry)
     with contextlib.suppress(OSError):  # Not empty: the user has added files.

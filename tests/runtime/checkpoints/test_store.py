@@ -128,6 +128,15 @@ def test_a_file_that_is_not_ours_is_never_deleted(store):
     assert (path / "notes.txt").exists()
 
 
+def test_a_file_that_only_begins_like_ours_is_never_deleted(store):
+    notes = store.save(10, flat(1), {}) / "state_notes.txt"
+    notes.write_text("mine")
+    (notes.parent / "state.orbax-checkpoint-tmp").mkdir()
+    (notes.parent / "MANIFEST.json").unlink()
+    store.recover()
+    assert list(notes.parent.iterdir()) == [notes]
+
+
 def files_of(path):
     return sorted(each for each in path.rglob("*") if each.is_file())
 
