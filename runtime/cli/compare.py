@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import click
 
@@ -28,6 +28,9 @@ from diamond.runtime.cli.output import (
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
 from diamond.runtime.failures import InvalidSchemeError
+
+if TYPE_CHECKING:
+    from diamond.compiler.plan import Plan
 
 CostUnit = Literal["s", "B"]
 
@@ -136,14 +139,15 @@ def compare(
     combinations = [(), *itertools.product(*sweeps)] if sweeps else [()]
     rows = []
     exit_code = 0
-    for file, tried in itertools.product(files, combinations):
+    for file, variant in itertools.product(files, combinations):
         try:
-            rows.append(_estimate_costs(file, tried, overrides, link))
+            plan, axis = _plan_variant(file, variant, overrides, link)
+            rows.append(_read_costs(file, variant, plan, axis))
         except SchemeError as error:
             print_diagnostics(error.diagnostics, error.source)
             exit_code = 1
         except InvalidSchemeError as error:
-            print_error(f"{' '.join((file, *tried))}: {error}")
+            print_error(f"{' '.join((file, *variant))}: {error}")
             exit_code = 1
     if not rows:
         return exit_code
@@ -198,16 +202,15 @@ def _parse_link(text: str) -> Link:
     return scheme.hardware[0]
 
 
-def _estimate_costs(
-    file: str, tried: tuple[str, ...], overrides: tuple[str, ...], link: Link | None
-) -> CostRow:
-    """Plans one variant of a scheme. `link` replaces the compared axis's network."""
+def _plan_variant(
+    file: str, variant: tuple[str, ...], overrides: tuple[str, ...], link: Link | None
+) -> "tuple[Plan, str | None]":
+    """Returns the plan and the compared axis, whose network `link` replaces."""
     # Load before the slow JAX import so that errors in the file appear immediately.
-    scheme, source_map = load_scheme(file, (*overrides, *tried), quiet=bool(tried))
+    scheme, source_map = load_scheme(file, (*overrides, *variant), quiet=bool(variant))
 
     import jax
 
-    from diamond.compiler.program.explain import count_dense_bytes
     from diamond.runtime.training.session import open_session
 
     axis = _find_compared_axis(scheme)
@@ -218,7 +221,14 @@ def _estimate_costs(
     jax.config.update("jax_enable_x64", scheme.train.precision == "fp64")
     session = open_session(scheme, Path(file).parent, engine=None)
     with source_map.locate_errors():
-        plan = session.estimate_activations()
+        return session.estimate_activations(), axis
+
+
+def _read_costs(
+    file: str, variant: tuple[str, ...], plan: "Plan", axis: str | None
+) -> CostRow:
+    from diamond.compiler.program.explain import count_dense_bytes
+
     bytes_by_axis, seconds_by_axis = plan.wire_bytes(), plan.wire_seconds()
     partitioned_axes = {
         name for t in plan.traffic if t.by_partitioner for name in t.axes
@@ -230,7 +240,7 @@ def _estimate_costs(
     sent_bytes = bytes_by_axis[axis] if axis else 0.0
     return CostRow(
         file,
-        tried,
+        variant,
         axis,
         sent_bytes=None if axis in partitioned_axes else sent_bytes,
         dense_bytes=count_dense_bytes(plan, plan.axis(axis)) if axis else 0.0,
@@ -244,10 +254,8 @@ def _estimate_costs(
 def _find_compared_axis(scheme: Scheme) -> str | None:
     """Returns the outermost replica axis, falling back to the outermost axis."""
     replica_axes = {block.axis for block in scheme.replicas}
-    for axis in scheme.mesh:
-        if axis.name in replica_axes:
-            return axis.name
-    return scheme.mesh[0].name if scheme.mesh else None
+    axes = [axis for axis in scheme.mesh if axis.name in replica_axes] or scheme.mesh
+    return axes[0].name if axes else None
 
 
 def _plot_costs(

@@ -69,7 +69,11 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
         else:
             # Resolve symlinks so that the rename replaces the target, not the link.
             _write_atomically(Path(source.name).resolve(), text)
-    _print_counts(num_changed, num_unchanged, is_dry_run)
+    verb = "would be reformatted" if is_dry_run else "reformatted"
+    counts = {verb: num_changed, "unchanged": num_unchanged}
+    summary = [f"{format_count(n, 'file')} {state}" for state, n in counts.items() if n]
+    if summary or is_dry_run:
+        print_note(", ".join(summary) or "no files")
     return max(exit_code, 1) if is_dry_run and num_changed else exit_code
 
 
@@ -77,17 +81,6 @@ def _read_input(file: str) -> Source:
     from diamond.dsl.syntax.source_file import read_source
 
     return Source("<stdin>", sys.stdin.read()) if file == STDIN else read_source(file)
-
-
-def _print_counts(num_changed: int, num_unchanged: int, is_dry_run: bool) -> None:
-    summary = []
-    if num_changed:
-        verb = "would be reformatted" if is_dry_run else "reformatted"
-        summary.append(f"{format_count(num_changed, 'file')} {verb}")
-    if num_unchanged:
-        summary.append(f"{format_count(num_unchanged, 'file')} unchanged")
-    if summary or is_dry_run:
-        print_note(", ".join(summary) or "no files")
 
 
 def _format_diff(source: Source, text: str) -> str:

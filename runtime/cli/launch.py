@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.cli import options
@@ -27,6 +26,7 @@ from diamond.runtime.processes.elastic import ElasticMesh, find_elastic_mesh
 from diamond.runtime.processes.layout import count_local_devices
 
 TRAINING_FLAGS = ("--overlap", "--resize", "--change", "--tensorboard")
+MESH_FLAGS = ("--devices", "--interface", "--policy", "--rejoin", "--print")
 SCHEDULERS = ("slurm", "mpi", "k8s")
 DEFAULT_REJOIN_SECONDS = 300.0
 
@@ -212,6 +212,7 @@ def launch(**values: Any) -> None:
     if args.engine == "actors":
         from diamond.runtime.cli.launch_actors import launch_actors
 
+        args.reject(*MESH_FLAGS, *TRAINING_FLAGS, reason="needs the mesh engine")
         launch_actors(scheme, run_dir, args)
     else:
         _launch_mesh(scheme, run_dir, args)
@@ -227,9 +228,9 @@ def _launch_script(args: LaunchOptions) -> None:
     reason = "is only for schemes: pass it to diamond.run in the script"
     if args.is_elastic:
         raise SetupError(f"--hosts MIN:MAX {reason}")
-    args.reject(
-        "--set", "--policy", "--format", *TRAINING_FLAGS, "--print", reason=reason
-    )
+    if args.output_format != "text":
+        args.reject("--format", reason=reason)
+    args.reject("--set", "--policy", *TRAINING_FLAGS, "--print", reason=reason)
     args.reject("--plugin", reason="is only for schemes: import the file in the script")
     num_hosts = args.hosts.maximum
     run_dir = args.out or Path("runs") / Path(args.file).stem
@@ -260,37 +261,19 @@ def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         _supervise_workers(
             ["run", *arguments], run_dir, devices_per_host, args, elastic_mesh
         )
-    else:
-        _print_job_file(args.scheduler, scheme.name, arguments, devices_per_host, args)
+        return
 
-
-def _print_job_file(
-    scheduler: str,
-    job_name: str,
-    arguments: list[str],
-    devices_per_host: int,
-    args: LaunchOptions,
-) -> None:
-    """Prints a job that runs `diamondc run *arguments` on each host."""
     from diamond.runtime.supervisor.templates import TEMPLATES, SchedulerJob
 
-    # Test the source rather than the value, to catch an explicit `--restarts 3` too.
-    context = click.get_current_context()
-    for flag, name in (
-        ("--patience", "patience_seconds"),
-        ("--restarts", "max_restarts"),
-    ):
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise SetupError(
-                f"{flag} is only for processes that launch supervises: omit it with "
-                "--print, and use the scheduler's options for restarts"
-            )
-    # The supervisor normally adds these two, but a scheduled job runs without it.
-    network_arguments = args.to_arguments("--interface", "--heartbeat")
-    job = SchedulerJob(
-        job_name, (*arguments, *network_arguments), args.hosts.maximum, devices_per_host
+    reason = (
+        "is only for processes that launch supervises: omit it with --print, and use "
+        "the scheduler's options for restarts"
     )
-    click.echo(TEMPLATES[scheduler](job), nl=False)
+    args.reject("--patience", "--restarts", reason=reason)
+    # The supervisor normally adds these two, but a scheduled job runs without it.
+    arguments += args.to_arguments("--interface", "--heartbeat")
+    job = SchedulerJob(scheme.name, tuple(arguments), max_hosts, devices_per_host)
+    click.echo(TEMPLATES[args.scheduler](job), nl=False)
 
 
 def _supervise_workers(

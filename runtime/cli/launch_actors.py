@@ -36,21 +36,9 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         args: Parsed command line.
 
     Raises:
-        SetupError: If an option needs the mesh engine, `--hosts` does not match the
-            outermost axis, or `--ray` is given but Ray is not installed.
+        SetupError: If `--hosts` does not match the outermost axis, or `--ray` is given
+            but Ray is not installed.
     """
-    args.reject(
-        "--devices",
-        "--interface",
-        "--overlap",
-        "--policy",
-        "--resize",
-        "--change",
-        "--tensorboard",
-        "--rejoin",
-        "--print",
-        reason="needs the mesh engine",
-    )
     min_hosts, max_hosts = args.hosts
     axis = scheme.mesh[0] if scheme.mesh else None
     if axis is None or axis.size != max_hosts:

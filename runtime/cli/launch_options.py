@@ -8,25 +8,13 @@ worker processes and rejects others. `LaunchOptions` does both by flag name.
 from pathlib import Path
 from typing import NamedTuple
 
-from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
+import click
+from click.core import ParameterSource
+
 from diamond.runtime.failures import SetupError
 
 # Arguments that make a Python interpreter run `diamondc`.
 DIAMONDC_ARGS = ("-m", "diamond.runtime.cli")
-# Every other flag is stored in the field of the same name.
-_FIELD_BY_FLAG = {
-    "--set": "overrides",
-    "--format": "output_format",
-    "--heartbeat": "heartbeat_timeout",
-    "--print": "scheduler",
-    "--spares": "num_spares",
-    "--patience": "patience_seconds",
-    "--rejoin": "rejoin_seconds",
-    "--ray": "ray_address",
-    "--plugin": "plugin_files",
-    "--policy": "policy_file",
-    "--devices": "num_devices",
-}
 
 
 class HostRange(NamedTuple):
@@ -39,32 +27,32 @@ class HostRange(NamedTuple):
 class LaunchOptions(NamedTuple):
     """One field per parameter of `diamondc launch`, as documented in its `--help`.
 
-    The defaults must match the command's: a field at its default counts as not given.
+    Its methods look flags up in the running click command.
     """
 
     file: str
     hosts: HostRange
     max_restarts: int
-    engine: str = "mesh"
-    script_arguments: tuple[str, ...] = ()
-    out: Path | None = None
-    num_devices: int | None = None
-    overrides: tuple[str, ...] = ()
-    policy_file: str | None = None
-    plugin_files: tuple[str, ...] = ()
-    output_format: str = "text"
-    interface: str | None = None
-    heartbeat_timeout: int = DEFAULT_HEARTBEAT_SECONDS
-    overlap: bool | None = None
-    resize: bool = False
-    change: bool = False
-    tensorboard: bool = False
-    patience_seconds: float | None = None
-    rejoin_seconds: float | None = None
-    num_spares: int | None = None
-    ray_address: str | None = None
-    resources: dict[str, float] | None = None
-    scheduler: str | None = None
+    engine: str
+    script_arguments: tuple[str, ...]
+    out: Path | None
+    num_devices: int | None
+    overrides: tuple[str, ...]
+    policy_file: str | None
+    plugin_files: tuple[str, ...]
+    output_format: str
+    interface: str | None
+    heartbeat_timeout: int
+    overlap: bool | None
+    resize: bool
+    change: bool
+    tensorboard: bool
+    patience_seconds: float | None
+    rejoin_seconds: float | None
+    num_spares: int | None
+    ray_address: str | None
+    resources: dict[str, float] | None
+    scheduler: str | None
 
     @property
     def is_elastic(self) -> bool:
@@ -73,23 +61,14 @@ class LaunchOptions(NamedTuple):
         return min_hosts is not None and min_hosts < max_hosts
 
     def to_arguments(self, *flags: str) -> list[str]:
-        """Converts options back to command-line arguments, omitting defaults.
-
-        Args:
-            *flags: Flags to convert, in output order.
-
-        Example:
-            >>> args = LaunchOptions(
-            ...     "a.diamond", HostRange(None, 2), 3, num_devices=4, overlap=False
-            ... )
-            >>> args.to_arguments("--devices", "--resize", "--overlap")
-            ['--devices', '4', '--no-overlap']
-        """
+        """Converts those of `flags` that the user gave back to arguments, in order."""
+        context = click.get_current_context()
+        names = {option.opts[0]: str(option.name) for option in context.command.params}
         arguments = []
         for flag in flags:
-            name = _FIELD_BY_FLAG.get(flag, flag.removeprefix("--"))
-            value = getattr(self, name)
-            if value == self._field_defaults[name]:
+            name = names[flag]
+            value, source = getattr(self, name), context.get_parameter_source(name)
+            if value is None or source is not ParameterSource.COMMANDLINE:
                 continue
             if isinstance(value, bool):
                 arguments.append(flag if value else f"--no-{name}")
@@ -101,7 +80,7 @@ class LaunchOptions(NamedTuple):
         return arguments
 
     def reject(self, *flags: str, reason: str) -> None:
-        """Fails if any of `flags` has a non-default value.
+        """Fails if the user gave any of `flags`.
 
         Raises:
             SetupError: With the first such flag, followed by `reason`.

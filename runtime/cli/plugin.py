@@ -62,6 +62,7 @@ def _locate_error(error: Exception, file: str, origin: str | None) -> str:
 
 plugins = click.option(
     "--plugin",
+    "plugin_files",
     metavar="FILE.py",
     multiple=True,
     expose_value=False,

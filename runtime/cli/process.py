@@ -1,17 +1,15 @@
 """Command-line options and startup for one process of a multi-process run.
 
 `diamondc run` and `diamondc script` use the `process_options` decorator to receive
-these options as one object. A process may be started by hand, by a cluster scheduler,
+the options defined here. A process may be started by hand, by a cluster scheduler,
 or by the *supervisor* of `diamondc launch`, which monitors it through a heartbeat file.
 """
 
 import contextlib
-import functools
 import os
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -162,16 +160,8 @@ OPTIONS = (
 
 
 def process_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorator that adds `OPTIONS` and passes them as `process: ProcessOptions`."""
-
-    @functools.wraps(command)
-    def wrapper(**values: Any) -> None:
-        process = {
-            field.name: values.pop(field.name) for field in fields(ProcessOptions)
-        }
-        command(process=ProcessOptions(**process), **values)
-
+    """Decorator that adds `OPTIONS`, which are the fields of `ProcessOptions`."""
     # Decorators apply bottom-up, so reversing preserves the order in the help.
     for option in reversed(OPTIONS):
-        wrapper = option(wrapper)
-    return wrapper
+        command = option(command)
+    return command

@@ -10,7 +10,7 @@ import dataclasses
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -69,11 +69,11 @@ def run(
     overrides: tuple[str, ...],
     policy_file: str | None,
     output_format: str,
-    process: ProcessOptions,
     overlap: bool | None,
     resize: bool,
     change: bool,
     tensorboard: bool,
+    **process_values: Any,
 ) -> None:
     """Train a scheme, or continue an earlier run.
 
@@ -87,6 +87,7 @@ def run(
     --process-id, or if a scheduler has started them. They share the run directory, and
     the first one reports the progress. See also diamondc launch.
     """
+    process = ProcessOptions(**process_values)
     with process.report_to_supervisor() as heartbeat:
         if resize and engine == "reference":
             raise SetupError(RESIZE_NEEDS_MESH)

@@ -11,6 +11,7 @@ import runpy
 import sys
 import traceback
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -23,8 +24,9 @@ from diamond.runtime.failures import Failure, RunError
 @click.argument("file", type=click.Path())
 @click.option("--arguments", default="[]", help="Arguments of the script, as JSON.")
 @process_options
-def script(file: str, arguments: str, process: ProcessOptions) -> None:
+def script(file: str, arguments: str, **process_values: Any) -> None:
     """Run a Python script as one of the processes that train with diamond.run."""
+    process = ProcessOptions(**process_values)
     with process.report_to_supervisor() as heartbeat:
         # Join first. Otherwise the script's first array would initialize JAX in
         # single-process mode.
