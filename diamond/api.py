@@ -6,7 +6,6 @@ with checkpoints and metrics. For a custom loop, `compile` returns a `Program` w
 `init` and `step` methods, and `open_data` supplies the batches.
 """
 
-import dataclasses
 import functools
 import signal
 import sys
@@ -205,7 +204,7 @@ def run(
 
     Args:
         scheme: The training configuration.
-        out: Run directory for checkpoints and metrics (`--out` in error messages).
+        out: Output directory of the run, for checkpoints and metrics.
         root: Directory that the scheme's file paths are relative to.
         engine: `"mesh"` for the compiled program, or `"reference"` for the slow NumPy
             implementation that the compiler is tested against.
@@ -264,14 +263,12 @@ def run(
         note=reporter.note,
     )
     try:
-        result = run_session(session, Path(out), reporter, may_change=change, log=log)
+        return run_session(session, Path(out), reporter, may_change=change, log=log)
     except RunInterruptedError as interruption:
         # By shell convention, the exit code for a signal is 128 plus its number.
         if interruption.exit_code == 128 + signal.SIGINT:
             raise KeyboardInterrupt(str(interruption)) from None
         raise
-    program = session.program if engine == "mesh" else None
-    return dataclasses.replace(result, program=program)
 
 
 def restore(program: Program, out: str | Path, step: int | None = None) -> State:

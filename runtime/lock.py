@@ -107,7 +107,7 @@ def _make_in_use_error(run_dir: Path, owner: dict[str, Any]) -> SetupError:
         f"{run_dir} is in use by process {owner.get('pid', 'unknown')} on "
         f"{owner.get('host', 'an unknown host')}, started "
         f"{owner.get('started', 'just now')}; wait for it to finish, or choose another "
-        "directory with --out"
+        "output directory"
     )
 
 

@@ -12,6 +12,7 @@ A rank may read different blocks after a restart, so it loads the records of all
 import io
 import zipfile
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +25,11 @@ from diamond.runtime.failures import RunError, SetupError, format_reason, wrap_o
 MAX_RECORD_BYTES = 2**30
 
 
+@dataclass(frozen=True)
 class ChecksumStore:
     """Saves and loads the block checksums of one process.
 
-    Args:
+    Attributes:
         directory: Directory shared by the records of all ranks. Created on demand.
         rank: Index of this process.
         data_files: Files that are read block by block, keyed by name. If empty, the
@@ -50,12 +52,9 @@ class ChecksumStore:
         diamond.runtime.failures.DataError: ...
     """
 
-    def __init__(
-        self, directory: Path, rank: int, data_files: Mapping[str, BlockChecksums]
-    ) -> None:
-        self._directory = directory
-        self._rank = rank
-        self._data_files = data_files
+    directory: Path
+    rank: int
+    data_files: Mapping[str, BlockChecksums]
 
     def load(self) -> None:
         """Passes the saved checksums to the data files, for verifying their reads.
@@ -64,17 +63,17 @@ class ChecksumStore:
             DataError: If a block that has already been read does not match.
             SetupError: If a record is unreadable or malformed.
         """
-        if not self._data_files:
+        if not self.data_files:
             return
-        with wrap_os_errors(f"{self._directory} cannot be read"):
-            files.make_directory(self._directory)
-            paths = sorted(self._directory.glob("*.npz"))
+        with wrap_os_errors(f"{self.directory} cannot be read"):
+            files.make_directory(self.directory)
+            paths = sorted(self.directory.glob("*.npz"))
         for path in paths:
             with wrap_os_errors(f"{path} cannot be read"):
-                data = files.read_regular(self._directory, path.name, MAX_RECORD_BYTES)
+                data = files.read_regular(self.directory, path.name, MAX_RECORD_BYTES)
             for name, checksums in _parse_record(path, data).items():
-                if name in self._data_files:
-                    self._data_files[name].expect(checksums)
+                if name in self.data_files:
+                    self.data_files[name].expect(checksums)
 
     def write(self) -> None:
         """Atomically replaces this rank's record with the checksums known so far.
@@ -82,17 +81,17 @@ class ChecksumStore:
         Raises:
             RunError: If the record cannot be written.
         """
-        if not self._data_files:
+        if not self.data_files:
             return
         checksums: dict[str, Any] = {
-            name: file.checksums for name, file in self._data_files.items()
+            name: file.checksums for name, file in self.data_files.items()
         }
         buffer = io.BytesIO()
         np.savez(buffer, **checksums)
-        path = self._directory / f"{self._rank}.npz"
+        path = self.directory / f"{self.rank}.npz"
         with wrap_os_errors(f"{path} cannot be written", RunError):
-            files.make_directory(self._directory)
-            files.write_atomic(self._directory, path.name, buffer.getvalue())
+            files.make_directory(self.directory)
+            files.write_atomic(self.directory, path.name, buffer.getvalue())
 
 
 def _parse_record(path: Path, data: bytes) -> dict[str, Checksums]:

@@ -29,11 +29,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.runtime.checkpoints.layout import (
-    MESH_FIELD,
-    drop_layout,
-    has_layout_changed,
-)
+from diamond.runtime.checkpoints.layout import MESH_FIELD, drop_layout
 from diamond.runtime.data.dataset import CONTENTS, Fingerprint
 from diamond.runtime.failures import SetupError
 
@@ -177,9 +173,9 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
 def is_resharded(saved: Meta, current: Meta) -> bool:
     """Returns whether the device layout changed, other than by `find_resized_axis`."""
     before, after = _read_strings(saved, "fields"), _read_strings(current, "fields")
-    return (
-        has_layout_changed(before, after) and find_resized_axis(saved, current) is None
-    )
+    changed = _list_changed(before, after)
+    is_new_layout = any(name == MESH_FIELD or " over " in name for name in changed)
+    return is_new_layout and find_resized_axis(saved, current) is None
 
 
 def check_identity(
@@ -212,26 +208,15 @@ def check_identity(
             if format_term(optimizer, with_defaults=True) == current["optimizer"]:
                 before[OPTIMIZER_FIELD] = after[OPTIMIZER_FIELD]
     differences = describe_differences(before, after)
-    if not differences or (may_change and before.get("engine") == after.get("engine")):
+    changed = _list_changed(before, after)
+    if not changed or (may_change and "engine" not in changed):
         return [line.strip() for line in differences]
-    can_resize = is_resized and len(differences) == 1
-    raise _make_resume_error(before, after, current.get("way_out"), can_resize)
 
-
-def _make_resume_error(
-    before: Mapping[str, str],
-    after: Mapping[str, str],
-    custom_remedy: str | None,
-    can_resize: bool,
-) -> SetupError:
-    """Lists the settings that prevent resuming, and the remedies that apply."""
-    changed = [
-        name for name in {**before, **after} if before.get(name) != after.get(name)
-    ]
+    # List the settings that prevent resuming, and the remedies that apply.
     title = "the checkpoint was saved with a different scheme:"
     remedies = [
         "resume with the original scheme",
-        custom_remedy or "choose another directory with --out",
+        current.get("way_out", "choose another output directory"),
     ]
     if all(CONTENTS in name and name in after for name in changed):
         # The digest of a single file is named `<CONTENTS> of <file>`.
@@ -242,12 +227,12 @@ def _make_resume_error(
     elif "engine" in changed:
         if before.get("engine") == "server":
             remedies[0] += " and `diamondc launch --engine actors`"
-    elif custom_remedy is None:
+    elif "way_out" not in current:
         remedies.append("accept the change with --change (`change=True` in Python)")
-    if can_resize:
+    if is_resized and len(changed) == 1:
         remedies.append("accept the new replica count with --resize")
     advice = f"{', '.join(remedies[:-1])}, or {remedies[-1]}"
-    return SetupError("\n".join([title, *describe_differences(before, after), advice]))
+    raise SetupError("\n".join([title, *differences, advice]))
 
 
 def note_changes(saved: Meta, current: Meta, note: Callable[[str], None]) -> None:
@@ -296,16 +281,19 @@ def describe_differences(
     return [
         f"  {name}: saved {saved.get(name, 'nothing')}, "
         f"now {current.get(name, 'nothing')}"
-        for name in {**saved, **current}
-        if saved.get(name) != current.get(name)
+        for name in _list_changed(saved, current)
     ]
+
+
+def _list_changed(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    return [name for name in {**old, **new} if old.get(name) != new.get(name)]
 
 
 def _describe_fields(scheme: Scheme) -> dict[str, str]:
     """Returns each setting that affects the numerics, formatted as scheme source."""
 
-    def to_text(term: object) -> str:
-        return "nothing" if term is None else format_term(term)
+    def to_text(setting: object) -> str:
+        return "nothing" if setting is None else format_term(setting)
 
     train = scheme.train
     fields = {

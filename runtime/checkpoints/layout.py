@@ -6,7 +6,8 @@ resume with a different layout of such axes, so `identity.py` removes them befor
 comparing a run with its checkpoint.
 
 The functions operate on the `"fields"` of `identity.describe_run`, which map setting
-names to source text.
+names to source text. The saved scheme is not loaded instead, because one that another
+version of Diamond wrote may no longer parse.
 """
 
 from collections.abc import Mapping
@@ -21,15 +22,6 @@ PLAIN_DATA_PARALLEL = {
     "compression": "none",
     "redundancy": "nothing",
 }
-
-
-def has_layout_changed(before: Mapping[str, str], after: Mapping[str, str]) -> bool:
-    """Returns whether the mesh or any per-axis setting differs between two runs."""
-    return any(
-        before.get(name) != after.get(name)
-        for name in [*before, *after]
-        if name == MESH_FIELD or " over " in name
-    )
 
 
 def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:

@@ -38,7 +38,7 @@ class ReshardError(SetupError):
     def __init__(self, name: str) -> None:
         super().__init__(
             f"`{name}` in the checkpoint cannot be resharded: resume with the same "
-            "mesh and parallelism, or choose another directory with --out"
+            "mesh and parallelism, or choose another output directory"
         )
 
 

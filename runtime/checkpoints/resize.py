@@ -97,8 +97,12 @@ def resize_arrays(
         else:
             merged = merge_replicas(saved[name])
         if name in residuals:
-            server = saved.get(residuals[name])
-            merged = _fold_residuals(merged, server, target.shape[-1])
+            # n is zero-padded to a multiple of the replica count, so it may change.
+            merged = _pad_or_truncate(merged, target.shape[-1])
+            if residuals[name] in saved:
+                # `[replicas, ..., n / replicas]` -> `[..., n]`
+                server = np.concatenate(saved[residuals[name]], axis=-1)
+                merged = merged + _pad_or_truncate(server, target.shape[-1])
         elif merged.shape != target.shape[1:]:
             raise ResizeError(name)
         replicas = np.ascontiguousarray(np.broadcast_to(merged, target.shape))
@@ -127,17 +131,6 @@ def merge_replicas(replicas: Array) -> Array:
     # Rounding can make the mean of equal floats differ from them in the last bit.
     exact: Array = np.where((replicas == first).all(axis=0), first, merged)
     return exact
-
-
-def _fold_residuals(worker: Array, server: Array | None, size: int) -> Array:
-    """Adds the `server` chunks to a merged `worker` residual, as `[..., size]`."""
-    # n is zero-padded to a multiple of the replica count, so it may change.
-    worker = _pad_or_truncate(worker, size)
-    if server is None:
-        return worker
-    # `[replicas, ..., n / replicas]` -> `[..., n]`
-    folded: Array = worker + _pad_or_truncate(np.concatenate(server, axis=-1), size)
-    return folded
 
 
 def _pad_or_truncate(vector: Array, size: int) -> Array:

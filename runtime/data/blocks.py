@@ -86,7 +86,7 @@ class BlockChecksums:
     def _make_change_error(self, block_index: int) -> DataError:
         return DataError(
             f"{self._describe_change(block_index)}: restore the original file, or "
-            "start a new run in another directory with --out"
+            "start a new run in another output directory"
         )
 
     def _describe_change(self, block_index: int) -> str:

@@ -119,18 +119,8 @@ def read_run(run_dir: Path) -> TrainedRun:
         ) from error
     if scheme.train.keep is not None:
         evaluations = extract_evaluations(read_records(run.metrics))
-        step = (
-            find_best_step(evaluations, scheme.train.keep, reader.all_steps()) or step
-        )
-    tensors = _read_tensors(reader, step, scheme, engine)
-    has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
-    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss)
-
-
-def _read_tensors(
-    reader: CheckpointReader, step: int, scheme: Scheme, engine: str
-) -> Tensors:
-    """Reads the weights and batch statistics of one model, keyed by dotted path."""
+        best_step = find_best_step(evaluations, scheme.train.keep, reader.all_steps())
+        step = step if best_step is None else best_step
     prefix = "params/" if scheme.train.average is None else "average/"
     tensors: Tensors = {}
     for name, array in reader.load_arrays(step, (prefix, "variables/")).items():
@@ -140,7 +130,8 @@ def _read_tensors(
         if engine == "mesh":  # only this engine stores a dim per replica axis
             array = _average_replicas(scheme, array)
         tensors |= _unstack_blocks(scheme, path, array)
-    return tensors
+    has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
+    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss)
 
 
 def _average_replicas(scheme: Scheme, array: NDArray[Any]) -> NDArray[Any]:

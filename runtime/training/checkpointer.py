@@ -27,6 +27,7 @@ from diamond.runtime.processes.peers import Peers, fail_together
 from diamond.runtime.progress import Progress
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.run_directory import RunDirectory
+from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
 
@@ -35,7 +36,7 @@ class Checkpointer:
 
     Args:
         engine: Creates the initial state.
-        seed: Seed for the initial state.
+        schedule: The run's seed and length, and the changes that it accepts on resume.
         run: The locked run directory.
         fingerprint: Digests and block checksums that identify the dataset.
         meta: Result of `describe_run`, stored in checkpoints and checked on resume.
@@ -52,7 +53,7 @@ class Checkpointer:
     def __init__(
         self,
         engine: Engine,
-        seed: int,
+        schedule: TrainingSchedule,
         run: RunDirectory,
         fingerprint: Fingerprint,
         meta: identity.Meta,
@@ -60,7 +61,7 @@ class Checkpointer:
         peers: Peers,
     ) -> None:
         self._engine = engine
-        self._seed = seed
+        self._schedule = schedule
         self._fingerprint = fingerprint
         self._meta = meta
         self._progress = progress
@@ -71,21 +72,14 @@ class Checkpointer:
         self.saved_steps: set[int] = set()
         self.skipped = SkippedBatches()
 
-    def restore_or_init(
-        self, total_steps: int, *, may_resize: bool, may_change: bool
-    ) -> tuple[Any, list[str]]:
+    def restore_or_init(self) -> tuple[Any, list[str]]:
         """Restores the newest intact checkpoint, or initializes a new state.
-
-        Args:
-            total_steps: Length of the run.
-            may_resize: Whether to accept a checkpoint with a different replica count.
-            may_change: Whether to accept a checkpoint with different settings.
 
         Returns:
             The state, and one line per setting that differs from the checkpoint.
 
         Raises:
-            SetupError: If the checkpoint is incompatible or beyond `total_steps`, or
+            SetupError: If the checkpoint is incompatible or beyond the last step, or
                 the disk has no room for another one.
             RunError: If the checkpoint is not finite, or all checkpoints are corrupt.
         """
@@ -96,19 +90,10 @@ class Checkpointer:
             with self._progress.show_activity("initializing"):
                 state = self._init_state()
         else:
-            saved = identity.migrate_digests(
-                self.store.metadata(step), self._fingerprint
-            )
-            changes = identity.check_identity(
-                saved, self._meta, may_resize=may_resize, may_change=may_change
-            )
-            if changes:
-                self._progress.note("\n  ".join(["the scheme has changed:", *changes]))
-            state = self._resume(step, total_steps, saved, has_changes=bool(changes))
-        self._abstract = abstract_state(state)
+            state, changes = self._resume(step)
         with fail_together(self._peers):
             self._checksums.load()
-        if int(state.step) < total_steps:
+        if int(state.step) < self._schedule.total_steps:
             self.store.check_free_space(state)
         return state, changes
 
@@ -145,40 +130,45 @@ class Checkpointer:
         return f"the checkpoint of step {self.latest_step} is kept"
 
     def _init_state(self) -> Any:
-        """Returns the initial state, and records which leaves start out non-finite."""
-        state = self._engine.init(jax.random.key(self._seed))
+        """Returns the initial state, and records its shapes and non-finite leaves."""
+        state = self._engine.init(jax.random.key(self._schedule.seed))
+        self._abstract = abstract_state(state)
         self._finite_check = FiniteCheck(state)
         return state
 
-    def _resume(
-        self, step: int, total_steps: int, saved: identity.Meta, *, has_changes: bool
-    ) -> Any:
-        """Restores `step`, converting it if its metadata `saved` differs from ours."""
-        if step > total_steps:
+    def _resume(self, step: int) -> tuple[Any, list[str]]:
+        """Checks and restores `step`. Returns the same as `restore_or_init`."""
+        meta, schedule = self._meta, self._schedule
+        saved = identity.migrate_digests(self.store.metadata(step), self._fingerprint)
+        changes = identity.check_identity(
+            saved, meta, may_resize=schedule.may_resize, may_change=schedule.may_change
+        )
+        if changes:
+            self._progress.note("\n  ".join(["the scheme has changed:", *changes]))
+        if step > schedule.total_steps:
             raise SetupError(
                 f"{self.store.directory.parent} is at step {step},"
-                f" beyond the {total_steps} steps of the scheme"
+                f" beyond the {schedule.total_steps} steps of the scheme"
             )
-        identity.note_changes(saved, self._meta, self._progress.note)
+        identity.note_changes(saved, meta, self._progress.note)
         self.skipped = SkippedBatches.from_meta(saved)
         with self._progress.show_activity("initializing"):
-            if has_changes:
+            if changes:
                 state = self._restore_changed(step)
             else:
                 state = self._restore_onto_mesh(step, saved)
         note = f"resuming from the checkpoint of step {step}"
-        if resized_axis := identity.find_resized_axis(saved, self._meta):
+        if resized_axis := identity.find_resized_axis(saved, meta):
             note += f", with a different number of replicas over {resized_axis}"
-        if step == total_steps:
+        if step == schedule.total_steps:
             note += "; nothing is left to train"
         self._progress.note(note)
         if name := self._find_non_finite(state):
             raise RunError(
                 f"`{name}` in the checkpoint of step {step} is not finite: move "
-                f"{self.store.path(step)} elsewhere, or choose another directory with "
-                "--out"
+                f"{self.store.path(step)} elsewhere, or choose another output directory"
             )
-        return state
+        return state, changes
 
     def _restore_onto_mesh(self, step: int, saved: identity.Meta) -> Any:
         """Restores a state whose replica count or sharding may differ from ours."""
@@ -194,16 +184,14 @@ class Checkpointer:
 
     def _restore_changed(self, step: int) -> Any:
         """Restores a state saved with other settings, resetting what no longer fits."""
-        state = self._init_state()
-        abstract = abstract_state(state)
+        # Keep no more of the initial state: two full ones may not fit in device memory.
         initial = {
             name: leaf
-            for name, leaf in name_leaves(state).items()
+            for name, leaf in name_leaves(self._init_state()).items()
             if name.startswith(RESETTABLE_PREFIXES)
         }
-        del state  # Two full states may not fit in device memory.
-        state, reset_prefixes = self.store.restore_changed(step, abstract, initial)
-        return _restart_exchanges(self._engine, state, reset_prefixes)
+        state, prefixes = self.store.restore_changed(step, self._abstract, initial)
+        return _restart_exchanges(self._engine, state, prefixes)
 
     def _find_non_finite(self, state: Any) -> str | None:
         """Returns the name of an array that is non-finite on any rank, or None."""
@@ -227,7 +215,7 @@ def _restart_exchanges(engine: Engine, state: Any, prefixes: set[str]) -> Any:
     if not isinstance(engine, Program):
         raise SetupError(
             "the reference engine cannot reinitialize exchanges: resume with the "
-            "original settings, or choose another directory with --out"
+            "original settings, or choose another output directory"
         )
     exchanges = [
         bound
@@ -239,7 +227,7 @@ def _restart_exchanges(engine: Engine, state: Any, prefixes: set[str]) -> Any:
             raise SetupError(
                 "cannot change `consistency`, because the replicas over "
                 f"`{bound.wire.axis}` have different parameters: resume with the "
-                "original setting, or choose another directory with --out"
+                "original setting, or choose another output directory"
             )
     names = frozenset(bound.exchange.name for bound in exchanges)
     arrays = engine.executables.start_agreements(state.arrays, names)

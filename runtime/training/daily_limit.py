@@ -1,4 +1,4 @@
-"""Enforces a site's quota on outgoing bytes over a rolling 24-hour window.
+"""Enforces a site's quotas on outgoing bytes, per run and per rolling 24 hours.
 
 A site is one participant in a federated run, and its policy file may cap its daily
 traffic. Usage is shared by all runs under that policy, through a ledger beside it:
@@ -14,6 +14,7 @@ import contextlib
 import json
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -24,7 +25,7 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.policy import find_inter_site_axis
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime import files
-from diamond.runtime.failures import SetupError, format_reason
+from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.training.sent_bytes import make_byte_counter
 from diamond.runtime.untrusted_json import parse_json
 
@@ -37,10 +38,11 @@ class _LedgerEntry(NamedTuple):
     num_bytes: float
 
 
+@dataclass
 class DailyLimit:
     """Reserves quota for upcoming steps, and tells the training loop when to stop.
 
-    Args:
+    Attributes:
         ledger: Path of the ledger. Created on first use.
         max_bytes: Bytes that may leave the site within any 24 hours.
         bytes_at: Maps a zero-based step to the bytes that the site sends in it.
@@ -54,20 +56,13 @@ class DailyLimit:
         (True, "this site's policy allows 100 B a day, and 90 B ... resume after ...")
     """
 
-    def __init__(
-        self,
-        ledger: Path,
-        max_bytes: float,
-        bytes_at: Callable[[int], float],
-        total_steps: int,
-    ) -> None:
-        self._ledger = ledger
-        self._max_bytes = max_bytes
-        self._bytes_at = bytes_at
-        self._total_steps = total_steps
-        self._last_step: int | None = None
-        self._reserved_until = 0  # All earlier steps are recorded in the ledger.
-        self._next_check_step = 0  # No new reservation is needed before this step.
+    ledger: Path
+    max_bytes: float
+    bytes_at: Callable[[int], float]
+    total_steps: int
+    _last_step: int | None = None
+    _reserved_until: int = 0  # All earlier steps are recorded in the ledger.
+    _next_check_step: int = 0  # No new reservation is needed before this step.
 
     def reserve_bytes(self, step: int) -> str | None:
         """Reserves quota for continuing. Call at startup and after every step.
@@ -96,52 +91,44 @@ class DailyLimit:
         # in flight. It has to follow them, so that exchange must already be covered.
         exchange_step = self._find_exchange(step)
         end = self._find_exchange(exchange_step + 1) + MAX_STEPS_IN_FLIGHT
-        if refusal := self._reserve_until(min(end, self._total_steps)):
-            return refusal
+        end = min(end, self.total_steps)
+        if end > self._reserved_until:
+            num_bytes = sum(map(self.bytes_at, range(self._reserved_until, end)))
+            # Reserve up to 1% of the quota at once to avoid a file write per step.
+            budget = self.max_bytes / 100
+            while end < self.total_steps and num_bytes + self.bytes_at(end) <= budget:
+                num_bytes += self.bytes_at(end)
+                end += 1
+            if refusal := self._charge_ledger(num_bytes):
+                return refusal
+            self._reserved_until = end
         self._next_check_step = exchange_step + 1
-        return None
-
-    def _reserve_until(self, end: int) -> str | None:
-        """Charges the steps before `end`, or returns why they do not fit."""
-        if end <= self._reserved_until:
-            return None
-        num_bytes = sum(map(self._bytes_at, range(self._reserved_until, end)))
-        # Reserve up to 1% of the quota at once to avoid a file write per step.
-        while (
-            end < self._total_steps
-            and num_bytes + self._bytes_at(end) <= self._max_bytes / 100
-        ):
-            num_bytes += self._bytes_at(end)
-            end += 1
-        if refusal := self._charge_ledger(num_bytes):
-            return refusal
-        self._reserved_until = end
         return None
 
     def _find_exchange(self, step: int) -> int:
         """Returns the first exchange at or after `step`, or a step past the last."""
-        while step < self._total_steps and not self._bytes_at(step):
+        while step < self.total_steps and not self.bytes_at(step):
             step += 1
         return step
 
     def _charge_ledger(self, num_bytes: float) -> str | None:
         """Adds `num_bytes` to the ledger, or returns why they do not fit."""
-        limit = format_bytes(self._max_bytes)
-        if num_bytes > self._max_bytes:
+        limit = format_bytes(self.max_bytes)
+        if num_bytes > self.max_bytes:
             return (
                 f"this site's policy allows {limit} a day, and the next two exchanges "
                 f"send {format_bytes(num_bytes)}: choose a smaller codec"
             )
         with self._edit_ledger() as entries:
             used_bytes = sum(entry.num_bytes for entry in entries)
-            if used_bytes + num_bytes <= self._max_bytes:
+            if used_bytes + num_bytes <= self.max_bytes:
                 entries.append(_LedgerEntry(int(time.time()), num_bytes))
                 return None
         sent = format_bytes(used_bytes)
         # Expire entries, oldest first, to find out when the request will fit.
         for entry in entries:
             used_bytes -= entry.num_bytes
-            if used_bytes + num_bytes <= self._max_bytes:
+            if used_bytes + num_bytes <= self.max_bytes:
                 break
         expiry = datetime.fromtimestamp(entry.timestamp + DAY_SECONDS)
         return (
@@ -152,7 +139,7 @@ class DailyLimit:
     @contextlib.contextmanager
     def _edit_ledger(self) -> Iterator[list[_LedgerEntry]]:
         """Yields the unexpired entries under a lock, then writes the list back."""
-        directory, name = self._ledger.parent, self._ledger.name
+        directory, name = self.ledger.parent, self.ledger.name
         try:
             with files.lock_directory(directory):
                 entries = []
@@ -165,29 +152,51 @@ class DailyLimit:
                 files.write_atomic(directory, name, json.dumps(recent).encode())
         except (OSError, ValueError, TypeError, LookupError) as error:
             raise SetupError(
-                f"the traffic ledger {self._ledger} cannot be used: "
+                f"the traffic ledger {self.ledger} cannot be used: "
                 f"{format_reason(error)}"
             ) from error
 
 
-def make_daily_limit(
-    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path
+def enforce_policy(
+    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path, num_processes: int
 ) -> DailyLimit | None:
-    """Builds the `DailyLimit` that a site's policy imposes on a run.
+    """Checks a site's total quota before training, and returns its daily limit.
 
     Args:
         scheme: The training configuration, which determines the inter-site mesh axis.
         plan: The compiler's schedule of messages for `scheme`.
         policy: The site's restrictions.
         ledger: Path of the site's ledger.
+        num_processes: Total number of processes in the run.
 
     Returns:
         The limit, or None if the policy has no daily quota or no axis connects sites.
+
+    Raises:
+        SetupError: If there are more processes than sites. Inner mesh axes would then
+            cross the network too, and their traffic is not counted.
+        InvalidSchemeError: If the run would exceed the total quota.
     """
     axis = find_inter_site_axis(scheme)
-    if axis is None or policy.daily is None:
+    if axis is None:
         return None
+    if num_processes > axis.size:
+        raise SetupError(
+            f"a policy needs a process for each site, but {num_processes} processes "
+            f"share the {axis.size} members of `{axis.name}`"
+        )
+    # `wire_bytes` is per device and per average step, and every device of a site sends.
     devices_per_site = plan.num_devices // axis.size
+    sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
+    if policy.bytes is not None and sent_bytes > policy.bytes:
+        raise InvalidSchemeError(
+            f"{format_bytes(sent_bytes)} would leave this site in "
+            f"{plan.steps:,} steps, and its policy allows "
+            f"{format_bytes(policy.bytes)}: exchange less often, use a smaller "
+            "codec, or train for fewer steps"
+        )
+    if policy.daily is None:
+        return None
     count_bytes = make_byte_counter(plan)
 
     def bytes_at(step: int) -> int:

@@ -21,18 +21,15 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Batch, Params, Task
 from diamond.dsl.vocabulary import Distill, Scheme
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.data import Dataset
-from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.reference.ensemble import predict_ensemble
 from diamond.runtime.tasks.task import make_task
@@ -70,12 +67,6 @@ class Student:
     def evaluate(self, state: Any, data: Mapping[str, Any]) -> dict[str, float]:
         """Returns the student's metrics against the true labels of `data`."""
         return self.evaluator.evaluate(state, dict(data))
-
-    def evaluate_parts(
-        self, state: Any, data: Mapping[str, Any], parts: Sequence[Any]
-    ) -> list[dict[str, float]]:
-        """Returns metrics for all of `data`, then for each index array in `parts`."""
-        return self.evaluator.evaluate_parts(state, dict(data), parts)
 
     def is_compiled(self, state: Any) -> bool:
         """Returns whether the next training step is already compiled."""
@@ -192,11 +183,3 @@ def compute_soft_kl(
     log_p = jax.nn.log_softmax(teacher / temperature, axis=-1)
     log_q = jax.nn.log_softmax(student / temperature, axis=-1)
     return temperature**2 * jnp.sum(jnp.exp(log_p) * (log_p - log_q), axis=-1)
-
-
-def gather_member_params(engine: Program | ReferenceEngine, state: Any) -> Params:
-    """Returns an ensemble's parameters on the host, with leaves `[members, ...]`."""
-    if isinstance(engine, ReferenceEngine):
-        return jax.tree.map(lambda *leaves: np.stack(leaves), *engine.models(state))
-    params: Params = gather_to_host(engine.executables.consolidate(state))
-    return params

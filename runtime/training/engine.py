@@ -5,7 +5,7 @@ mesh, `ReferenceEngine`, a slow NumPy simulation used to verify it, and `Student
 wraps either for distillation.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 import jax
@@ -37,20 +37,6 @@ class Engine(Protocol):
 
     def evaluate(self, state: Any, data: Batch) -> dict[str, float]:
         """Returns metrics over `data`, which may hold any number of examples."""
-
-    def evaluate_parts(
-        self, state: Any, data: Batch, parts: Sequence[Any]
-    ) -> list[dict[str, float]]:
-        """Evaluates `data` as a whole and in subsets.
-
-        Args:
-            state: The state to evaluate.
-            data: Named arrays with a leading dim of examples.
-            parts: Non-empty integer arrays, each selecting a subset of the examples.
-
-        Returns:
-            The metrics of all examples, followed by the metrics of each subset.
-        """
 
     def is_compiled(self, state: Any) -> bool:
         """Returns whether the next step can run without compiling first.

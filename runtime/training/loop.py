@@ -11,6 +11,7 @@ with its own data, as in federated learning.
 """
 
 import contextlib
+import enum
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -27,7 +28,7 @@ from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.evaluations import find_best_step, should_stop_early
 from diamond.runtime.training.loss_tracker import LossTracker
-from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
+from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog, format_metrics
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -35,15 +36,21 @@ from diamond.runtime.training.signals import SignalListener
 from diamond.runtime.training.site_metrics import (
     EvaluateFn,
     Evaluation,
-    describe_metrics,
+    find_worst_site,
 )
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
-# Stop reasons that processes share. Any positive reason is a signal number.
-_DATA_FAILED, _QUOTA_EXCEEDED = 0, -1
-_PEER_STOP_MESSAGES = {
-    _DATA_FAILED: "another process can no longer read its data",
-    _QUOTA_EXCEEDED: "another site has reached its daily traffic limit",
+
+class _StopReason(enum.IntEnum):
+    """Why a process asks all to stop. Positive values are left to signal numbers."""
+
+    DATA_FAILED = 0
+    QUOTA_EXCEEDED = -1
+
+
+_PEER_STOP_MESSAGES: dict[int, str] = {
+    _StopReason.DATA_FAILED: "another process can no longer read its data",
+    _StopReason.QUOTA_EXCEEDED: "another site has reached its daily traffic limit",
 }
 
 
@@ -53,12 +60,9 @@ def train(
     schedule: TrainingSchedule,
     run: RunDirectory,
     *,
-    seed: int = 0,
     meta: Mapping[str, Any] | None = None,
     progress: Progress | None = None,
     peers: Peers = ALONE,
-    may_resize: bool = False,
-    may_change: bool = False,
     evaluate: EvaluateFn | None = None,
     open_log: Callable[[Path, int], MetricsLog] = MetricsLog,
 ) -> TrainingResult:
@@ -67,14 +71,11 @@ def train(
     Args:
         engine: Initializes, steps and evaluates the state.
         dataset: Source of batches, which must be a pure function of the step.
-        schedule: Run length, and how often to evaluate, checkpoint and log.
+        schedule: How to start and stop, and how often to evaluate, checkpoint and log.
         run: The run directory, locked with `open_run`.
-        seed: Seed for the initial state.
         meta: Result of `describe_run`, stored in checkpoints and checked on resume.
         progress: Progress reporter. Silent by default.
         peers: The process group. Only rank 0 writes the metrics log.
-        may_resize: Whether to accept a checkpoint with a different replica count.
-        may_change: Whether to accept a checkpoint with different settings.
         evaluate: Maps `(state, held_out)` to overall and per-site metrics. By default,
             `engine.evaluate` provides the overall metrics only.
         open_log: Opens the metrics log, given its path and the step to resume from.
@@ -94,15 +95,13 @@ def train(
 
     progress = progress or NoProgress()
     checkpointer = Checkpointer(
-        engine, seed, run, dataset.fingerprint, dict(meta or {}), progress, peers
+        engine, schedule, run, dataset.fingerprint, dict(meta or {}), progress, peers
     )
     with contextlib.ExitStack() as stack:
         stack.callback(progress.stop)
         signals = stack.enter_context(SignalListener(progress).listen())
         with signals.exit_immediately():
-            state, changes = checkpointer.restore_or_init(
-                schedule.total_steps, may_resize=may_resize, may_change=may_change
-            )
+            state, changes = checkpointer.restore_or_init()
             step = int(state.step)
             with fail_together(peers):
                 if quota_error := schedule.reserve_bytes(step):
@@ -159,11 +158,7 @@ class _Loop:
         store = self.checkpointer.store
         while True:
             # Recompute after a rollback, since the best step may have failed to save.
-            if criterion := self.schedule.keep:
-                saved_steps = self.checkpointer.saved_steps
-                store.best_step = find_best_step(
-                    self.evaluations, criterion, saved_steps
-                )
+            store.best_step = self._find_best(self.checkpointer.saved_steps)
             try:
                 state, evaluation = self._run_steps(state)
                 break
@@ -177,12 +172,7 @@ class _Loop:
             del state
             state = self._roll_back(failure)
         self.progress.stop()
-        return self._make_result(first_step, int(state.step), evaluation)
-
-    def _make_result(
-        self, first_step: int, step: int, evaluation: Evaluation
-    ) -> TrainingResult:
-        store = self.checkpointer.store
+        step = int(state.step)
         rate = (step - first_step) / self.loss_tracker.stopwatch.total_seconds
         best = {} if store.best_step is None else self.evaluations[store.best_step]
         return TrainingResult(
@@ -214,12 +204,12 @@ class _Loop:
                 for batch in batches:
                     state = self._dispatch_step(state, batch)
                     step = int(state.step)
-                    if self.schedule.is_evaluation_due(step):
+                    if self.schedule.is_due(step, self.schedule.evaluate_every):
                         evaluation = self._evaluate(state)
                         if self._should_stop_early():
                             final_evaluation = evaluation
                             break
-                    if self.schedule.is_checkpoint_due(step):
+                    if self.schedule.is_due(step, self.schedule.checkpoint_every):
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
             self._save(state)
@@ -228,7 +218,10 @@ class _Loop:
         except DataError as error:
             # Saving needs all ranks at the same step. That is impossible if a peer has
             # already started a step for which this rank has no batch.
-            if step > 0 and self._decide_stop(step, _DATA_FAILED) is not None:
+            if (
+                step > 0
+                and self._decide_stop(step, _StopReason.DATA_FAILED) is not None
+            ):
                 self._save(state)
             raise RunError(f"{error}; {self.checkpointer.describe_latest()}") from error
 
@@ -263,17 +256,19 @@ class _Loop:
             metrics, site_metrics = self.evaluate(state, held_out)
         self.log.write_evaluation(step, metrics, site_metrics)
         self.evaluations[step] = metrics
-        for line in describe_metrics(metrics, site_metrics):
-            self.progress.note(f"step {step:,}: {line}")
-        criterion = self.schedule.keep
-        candidates = {*self.checkpointer.saved_steps, step}
-        if (
-            criterion
-            and find_best_step(self.evaluations, criterion, candidates) == step
-        ):
+        self.progress.note(f"step {step:,}: held out: {format_metrics(metrics)}")
+        if (worst := find_worst_site(site_metrics)) is not None:
+            summary = format_metrics(site_metrics[worst])
+            self.progress.note(f"step {step:,}: worst site, {worst}: {summary}")
+        if self._find_best({*self.checkpointer.saved_steps, step}) == step:
             self.checkpointer.store.best_step = step
             self._save(state)
         return Evaluation(metrics, site_metrics)
+
+    def _find_best(self, steps: set[int]) -> int | None:
+        """Returns the one of `steps` to retain, if the run keeps a best checkpoint."""
+        criterion = self.schedule.keep
+        return find_best_step(self.evaluations, criterion, steps) if criterion else None
 
     def _should_stop_early(self) -> bool:
         """Returns whether the patience is exhausted, and tells the user if so."""
@@ -300,9 +295,9 @@ class _Loop:
         # Request the stop while prefetched batches remain. Peers may be ahead, and this
         # rank has to catch up with them.
         if reason is None and data_error and self.peers.num_processes > 1:
-            reason = _DATA_FAILED
+            reason = _StopReason.DATA_FAILED
         if reason is None and quota_error:
-            reason = _QUOTA_EXCEEDED
+            reason = _StopReason.QUOTA_EXCEEDED
         reason = self._decide_stop(step, reason)
         if reason is None:
             return

@@ -8,6 +8,7 @@ is detected up to `log_every` steps late.
 
 import math
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 import jax
@@ -20,37 +21,29 @@ from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
+@dataclass
 class LossTracker:
     """Buffers the outputs of training steps and periodically logs their means.
 
-    Args:
+    Attributes:
         log: Receives one record per flush.
         progress: Receives the completed steps, mean loss and throughput.
         peers: The process group. All ranks must flush at the same steps.
         batch_size: Examples per step, for computing the throughput.
         log_every: Steps between automatic flushes.
-
-    Attributes:
         stopwatch: Times the steps. Pause it to exclude other work from the throughput.
     """
 
-    def __init__(
-        self,
-        log: MetricsLog | NullMetricsLog,
-        progress: Progress,
-        peers: Peers,
-        batch_size: int,
-        log_every: int,
-    ) -> None:
-        self._log = log
-        self._progress = progress
-        self._peers = peers
-        self._batch_size = batch_size
-        self._log_every = log_every
-        self.stopwatch = Stopwatch()
-        self._pending: dict[int, dict[str, Any]] = {}  # Unread outputs, keyed by step.
-        self._steps_since_lap = 0
-        self._examples_per_second = 0.0
+    log: MetricsLog | NullMetricsLog
+    progress: Progress
+    peers: Peers
+    batch_size: int
+    log_every: int
+    stopwatch: Stopwatch = field(default_factory=Stopwatch)
+    # Unread outputs, keyed by step.
+    _pending: dict[int, dict[str, Any]] = field(default_factory=dict)
+    _steps_since_lap: int = 0
+    _examples_per_second: float = 0.0
 
     def add(self, step: int, outputs: Mapping[str, Any]) -> None:
         """Buffers a newly dispatched step, flushing the earlier ones if they are due.
@@ -63,8 +56,8 @@ class LossTracker:
         if self._pending:
             # Waiting for the previous step keeps at most two steps in flight.
             jax.block_until_ready(self._pending[step - 1])
-            self._progress.advance(step - 1)
-        if (step - 1) % self._log_every == 0:
+            self.progress.advance(step - 1)
+        if (step - 1) % self.log_every == 0:
             # NumPy results have no `is_ready`, and are complete on return.
             loss = outputs["loss"]
             is_ready = not hasattr(loss, "is_ready") or loss.is_ready()
@@ -90,13 +83,13 @@ class LossTracker:
         ]
         # Gather `[ranks, metrics, steps]` on the host: a device collective could
         # deadlock with the collectives of the step in flight.
-        losses, *aux_values = np.mean(self._peers.all_gather(local_means), axis=0)
+        losses, *aux_values = np.mean(self.peers.all_gather(local_means), axis=0)
         for step, value in zip(steps, losses, strict=True):
             if not math.isfinite(value):
                 raise NonFiniteError(f"the loss of step {step} is not finite", step)
         self._pending.clear()
         # If no step has finished since the last lap, report the previous throughput.
-        num_examples = (self._steps_since_lap - steps_in_flight) * self._batch_size
+        num_examples = (self._steps_since_lap - steps_in_flight) * self.batch_size
         if num_examples:
             self._examples_per_second = num_examples / self.stopwatch.lap()
             self._steps_since_lap = steps_in_flight
@@ -106,9 +99,9 @@ class LossTracker:
         record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
         for name, values in zip(aux_names, aux_values, strict=True):
             record[name] = float(np.mean(values))
-        self._log.write(record)
-        self._progress.advance(step)
-        self._progress.report_metrics(loss, rate)
+        self.log.write(record)
+        self.progress.advance(step)
+        self.progress.report_metrics(loss, rate)
 
     def discard(self) -> None:
         """Drops the buffered steps without logging them, after a rollback."""

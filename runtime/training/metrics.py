@@ -13,7 +13,6 @@ written as null, since JSON cannot represent them.
 
 import contextlib
 import json
-import math
 import os
 import time
 from collections import Counter
@@ -72,7 +71,6 @@ class MetricsLog:
         self._count_bytes = count_bytes
         self._callback = callback
         records = self._truncate_and_open(resume_step)
-        self._restore_totals(records)
         # Backdate the clock, so that `seconds` continues from the previous start.
         seconds = filter(is_number, (record.get("seconds") for record in records))
         self._start_time = time.monotonic() - max(seconds, default=0.0)
@@ -80,10 +78,10 @@ class MetricsLog:
     def rewind(self, resume_step: int) -> None:
         """Drops the records beyond `resume_step`, following a rollback."""
         self._file.close()
-        self._restore_totals(self._truncate_and_open(resume_step))
+        self._truncate_and_open(resume_step)
 
     def _truncate_and_open(self, resume_step: int) -> list[Record]:
-        """Truncates the log at a step, and returns the records that remain."""
+        """Truncates the log at a step, reloads the totals and returns its records."""
         path = self._path
         with wrap_os_errors(f"{path} cannot be written"):
             lines = {
@@ -98,9 +96,7 @@ class MetricsLog:
             flags = os.O_WRONLY | os.O_APPEND
             descriptor = files.open_regular(path.parent, path.name, flags)
             self._file = os.fdopen(descriptor, "a", encoding="utf-8")
-        return list(lines.values())
-
-    def _restore_totals(self, records: Sequence[Record]) -> None:
+        records = list(lines.values())
         self._num_counted_steps = 0
         self.sent_bytes = Counter[str]()
         for record in records:
@@ -111,6 +107,7 @@ class MetricsLog:
         losses = [record["loss"] for record in records if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
         self.evaluations = extract_evaluations(records)
+        return records
 
     def __enter__(self) -> "MetricsLog":
         return self
@@ -273,14 +270,5 @@ def to_json_line(data: Any) -> str:
         >>> to_json_line({"loss": float("nan"), "step": 3})
         '{"loss": null, "step": 3}'
     """
-    return json.dumps(_replace_non_finite(data), allow_nan=False)
-
-
-def _replace_non_finite(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _replace_non_finite(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_replace_non_finite(item) for item in value]
-    if isinstance(value, float) and not math.isfinite(value):
-        return None
-    return value
+    # Only the decoder has a hook for NaN and the infinities.
+    return json.dumps(json.loads(json.dumps(data), parse_constant=lambda _: None))

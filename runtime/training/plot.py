@@ -145,10 +145,17 @@ def _plot_panels(panels: Sequence[_Panel], curves: Sequence[Curve], path: Path) 
 
 
 def _draw_panel(ax: Axes, panel: _Panel, all_curves: Sequence[Curve]) -> None:
-    """Draws a panel's curves, and scales and labels its cost axis."""
+    """Draws training losses as lines and held-out losses as dots, over a cost axis."""
     for curve in panel.curves:
         # Index into all curves, so that a run has one colour in every panel.
-        _draw_curve(ax, curve, all_curves.index(curve), panel.get_cost)
+        cycle, index = divmod(all_curves.index(curve), len(COLOURS))
+        colour, style = COLOURS[index], LINE_STYLES[cycle % len(LINE_STYLES)]
+        costs = [panel.get_cost(curve, point) for point in curve.training]
+        losses = [point.loss for point in curve.training]
+        ax.plot(costs, losses, lw=1.6, label=curve.name, color=colour, linestyle=style)
+        costs = [panel.get_cost(curve, point) for point in curve.held_out]
+        losses = [point.loss for point in curve.held_out]
+        ax.plot(costs, losses, "o", color=colour, markeredgecolor="white", markersize=7)
     totals = [panel.get_cost(curve, curve.training[-1]) for curve in panel.curves]
     if max(totals) >= LOG_SCALE_RATIO * min(totals):
         ax.set_xscale("log")
@@ -215,17 +222,3 @@ def read_curve(run_dir: Path) -> Curve:
     if not training:
         raise SetupError(f"{run_dir} has no loss yet: wait for its first steps")
     return Curve(str(run_dir), training, held_out)
-
-
-def _draw_curve(
-    ax: Axes, curve: Curve, index: int, get_cost: Callable[[Curve, Point], float]
-) -> None:
-    """Draws the training loss as a line and the held-out loss as dots."""
-    colour = COLOURS[index % len(COLOURS)]
-    line_style = LINE_STYLES[index // len(COLOURS) % len(LINE_STYLES)]
-    xs = [get_cost(curve, point) for point in curve.training]
-    losses = [point.loss for point in curve.training]
-    ax.plot(xs, losses, lw=1.6, label=curve.name, color=colour, linestyle=line_style)
-    xs = [get_cost(curve, point) for point in curve.held_out]
-    losses = [point.loss for point in curve.held_out]
-    ax.plot(xs, losses, "o", color=colour, markeredgecolor="white", markersize=7)

@@ -30,7 +30,7 @@ class TrainingResult:
         best_metrics: Held-out metrics at `best_step`. Empty if that is None.
         student: Result of distilling an ensemble, if the run has a `distill` block.
         sites: Held-out metrics of each site in a federated run, otherwise empty.
-        program: The compiled program. Set by `diamond.run` with `engine="mesh"`.
+        program: The compiled program. None for the reference engine and for a student.
     """
 
     steps: int
@@ -73,6 +73,6 @@ class TrainingResult:
                 "`load_model` requires a result of `diamond.run` on the `mesh` engine"
             )
         reader = CheckpointReader(self.checkpoint.parent)
-        step = self.best_step or self.steps
+        step = self.steps if self.best_step is None else self.best_step
         state = reader.restore(step, self.program.abstract_state)
         return self.program.model(state, member)

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import jax
+import numpy as np
 
 from diamond.compiler.program.program import Program
 from diamond.dsl.diagnostics.wording import join_words
@@ -20,14 +21,14 @@ from diamond.runtime import devices, failures
 from diamond.runtime.checkpoints import CheckpointReader, abstract_state
 from diamond.runtime.checkpoints.identity import Meta, describe_run, describe_student
 from diamond.runtime.data import Dataset, LocalDataset
+from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.progress import Progress
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.metrics import list_metrics
-from diamond.runtime.training.daily_limit import DailyLimit, make_daily_limit
+from diamond.runtime.training.daily_limit import enforce_policy
 from diamond.runtime.training.distillation import (
     compile_student,
-    gather_member_params,
     make_reference_student,
 )
 from diamond.runtime.training.engine import Engine
@@ -37,7 +38,7 @@ from diamond.runtime.training.metrics import MetricsCallback, MetricsLog
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import LEDGER_FILE, RunDirectory, open_run
 from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.sent_bytes import check_sent_bytes, make_byte_counter
+from diamond.runtime.training.sent_bytes import make_byte_counter
 from diamond.runtime.training.session import (
     Session,
     count_mesh_devices,
@@ -74,7 +75,8 @@ def run_session(
         The result of training, with `student` set if an ensemble was distilled.
 
     Raises:
-        Failure: If the directory is unusable, or as documented for `loop.train`.
+        Failure: If the directory is unusable, the run would violate a policy, or as
+            documented for `loop.train`.
     """
     scheme, peers = session.scheme, session.peers
     assert session.engine is not None
@@ -83,7 +85,20 @@ def run_session(
     policies = dict(policies or {})
     if scheme.policy is not None:
         policies[out / LEDGER_FILE] = scheme.policy
-    limits = _enforce_policies(session, policies) if session.engine == "mesh" else []
+    limits = []
+    if policies and session.engine == "mesh":
+        limits = [
+            enforce_policy(scheme, session.plan, policy, ledger, peers.num_processes)
+            for ledger, policy in policies.items()
+        ]
+        # The bytes are counted from the plan, so the program has to match it.
+        session.certify()
+    schedule = replace(
+        make_schedule(scheme.train),
+        limits=[limit for limit in limits if limit],
+        may_resize=may_resize,
+        may_change=may_change,
+    )
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)
     steps, stop = scheme.train.steps, scheme.train.stop
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
@@ -108,41 +123,19 @@ def run_session(
         result = train(
             engine,
             _select_local_data(session, engine),
-            make_schedule(scheme.train, limits),
+            schedule,
             run,
-            seed=scheme.train.seed,
             meta=meta,
             progress=progress,
             peers=peers,
-            may_resize=may_resize,
-            may_change=may_change,
             evaluate=make_evaluate_fn(engine, session.data, session.task, peers),
             open_log=partial(MetricsLog, count_bytes=count_bytes, callback=log),
         )
-        if scheme.distill is None:
-            return result
-        student = _train_student(session, engine, run, meta, progress, result.steps)
-        return replace(result, student=student)
-
-
-def _enforce_policies(
-    session: Session, policies: Mapping[Path, Policy]
-) -> list[DailyLimit]:
-    """Checks total quotas up front, and returns the daily ones for the loop.
-
-    Raises:
-        InvalidSchemeError: If the run would exceed a total quota.
-        UncertifiedError: If the compiled program does not match the plan.
-    """
-    scheme = session.scheme
-    limits = []
-    for ledger, policy in policies.items():
-        check_sent_bytes(scheme, session.plan, policy, session.peers.num_processes)
-        # The bytes are counted from the plan, so the program has to match it.
-        session.certify()
-        if limit := make_daily_limit(scheme, session.plan, policy, ledger):
-            limits.append(limit)
-    return limits
+        student = None
+        if scheme.distill is not None:
+            student = _train_student(session, engine, run, meta, progress, result.steps)
+    program = engine if isinstance(engine, Program) else None
+    return replace(result, student=student, program=program)
 
 
 def _train_student(
@@ -159,13 +152,14 @@ def _train_student(
     # The training loop does not return its state, so read it back from the checkpoint.
     abstract = abstract_state(engine.init(jax.random.key(scheme.train.seed)))
     state = CheckpointReader(run.checkpoints, peers=peers).restore(step, abstract)
-    member_params = gather_member_params(engine, state)
     with wrap_value_errors():
         if isinstance(engine, ReferenceEngine):
+            member_params = jax.tree.map(lambda *x: np.stack(x), *engine.models(state))
             student = make_reference_student(
                 scheme, session.task, member_params, session.data
             )
         else:
+            member_params = gather_to_host(engine.executables.consolidate(state))
             mesh_devices = devices.prepare_devices(
                 count_mesh_devices(scheme), num_processes=peers.num_processes
             )
@@ -187,7 +181,6 @@ def _train_student(
             _select_local_data(session, student.engine),
             make_schedule(options),
             student_run,
-            seed=options.seed,
             meta=student_meta,
             progress=progress,
             peers=peers,

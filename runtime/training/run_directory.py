@@ -152,7 +152,7 @@ def _claim_directory(
         if RUN_INFO_FILE not in names and not names.issubset(_EARLY_FILES):
             raise SetupError(
                 f"{path} is neither empty nor a run directory; choose another "
-                "directory with --out"
+                "output directory"
             )
         stack.enter_context(lock.hold_lock(path))
         # Reject symlinks and special files now, since a later failure would lose steps.
@@ -194,8 +194,8 @@ def _check_shared(path: Path, lock_text: str, peers: Peers) -> None:
     if not all(shared_by_rank):
         ranks = ", ".join(str(rank) for rank, ok in enumerate(shared_by_rank) if not ok)
         raise SetupError(
-            f"{path} is not shared with process {ranks}: choose a directory on a "
-            "shared file system with --out"
+            f"{path} is not shared with process {ranks}: choose an output directory "
+            "on a shared file system"
         )
     # Orbax requires equal paths, but would only complain at the first save.
     paths = sorted(set(peers.all_gather(str(path))))

@@ -15,7 +15,7 @@ from diamond.runtime.training.daily_limit import DailyLimit
 
 @dataclass(frozen=True, slots=True)
 class TrainingSchedule:
-    """Run length, stopping rules, and the intervals of periodic work.
+    """How a run starts and stops, and the intervals of periodic work.
 
     The final step is always evaluated and saved, regardless of the intervals.
 
@@ -30,6 +30,9 @@ class TrainingSchedule:
         keep: Criterion for a best checkpoint to retain besides the latest, or None.
         stop: Early-stopping criterion, or None.
         limits: Daily traffic quotas. The run stops when any of them is exhausted.
+        seed: Seed for the initial state.
+        may_resize: Whether to resume from a checkpoint with a different replica count.
+        may_change: Whether to resume from a checkpoint with different settings.
     """
 
     total_steps: int
@@ -40,6 +43,9 @@ class TrainingSchedule:
     keep: Best | None = None
     stop: Patience | None = None
     limits: Sequence[DailyLimit] = ()
+    seed: int = 0
+    may_resize: bool = False
+    may_change: bool = False
 
     def reserve_bytes(self, step: int) -> str | None:
         """Reserves quota to continue after `step`, or returns why the run must stop."""
@@ -47,22 +53,13 @@ class TrainingSchedule:
         errors = [limit.reserve_bytes(step) for limit in self.limits]
         return next(filter(None, errors), None)
 
-    def is_evaluation_due(self, step: int) -> bool:
-        """Returns whether a periodic evaluation follows `step`."""
-        return self._is_due(step, self.evaluate_every)
-
-    def is_checkpoint_due(self, step: int) -> bool:
-        """Returns whether a periodic checkpoint follows `step`."""
-        return self._is_due(step, self.checkpoint_every)
-
-    def _is_due(self, step: int, every: int | None) -> bool:
+    def is_due(self, step: int, every: int | None) -> bool:
+        """Returns whether work with the interval `every` follows `step`."""
         # The final step is always saved and evaluated, after the loop.
         return every is not None and step % every == 0 and step < self.total_steps
 
 
-def make_schedule(
-    options: Train, limits: Sequence[DailyLimit] = ()
-) -> TrainingSchedule:
+def make_schedule(options: Train) -> TrainingSchedule:
     """Builds the schedule for a `train` block whose epochs are converted to steps."""
     return TrainingSchedule(
         total_steps=options.steps,
@@ -71,5 +68,5 @@ def make_schedule(
         non_finite=options.non_finite,
         keep=options.keep,
         stop=options.stop,
-        limits=limits,
+        seed=options.seed,
     )

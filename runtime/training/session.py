@@ -82,7 +82,7 @@ class Session:
         student: Session of the student model if an ensemble is distilled, or None.
         user_parts: Descriptions of a user-defined model, loss or optimizer, keyed by
             the scheme field that each replaces.
-        pretrained: Encoded side files of the pretrained weights, such as a tokenizer.
+        inputs: Preprocessing and pretrained-model files, for inference and export.
     """
 
     scheme: Scheme
@@ -93,15 +93,7 @@ class Session:
     has_twins: bool = False
     student: "Session | None" = None
     user_parts: Mapping[str, str] = field(default_factory=dict)
-    pretrained: Mapping[str, str] = field(default_factory=dict)
-
-    @property
-    def inputs(self) -> dict[str, Any]:
-        """Preprocessing and pretrained-model files to save for inference and export."""
-        inputs = dict(self.data.fingerprint.preprocessing)
-        if self.pretrained:
-            inputs["pretrained"] = self.pretrained
-        return inputs
+    inputs: Mapping[str, Any] = field(default_factory=dict)
 
     @cached_property
     def plan(self) -> Plan:
@@ -256,8 +248,9 @@ def open_session(
     with wrap_value_errors():
         user_parts = user_parts.with_plugins(scheme)
         task = _build_task(scheme, root, data, user_parts)
-        tokenizer = data.fingerprint.preprocessing.get("tokenizer")
-        pretrained = encode_files(scheme, root, tokenizer)
+        inputs = dict(data.fingerprint.preprocessing)
+        if pretrained := encode_files(scheme, root, inputs.get("tokenizer")):
+            inputs["pretrained"] = pretrained
         description = user_parts.describe(task)
         if description and num_processes > 1:
             check_same_settings(peers, description)
@@ -275,7 +268,7 @@ def open_session(
             has_twins=has_twins,
             student=student,
             user_parts=description,
-            pretrained=pretrained,
+            inputs=inputs,
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)

@@ -21,8 +21,8 @@ from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
-from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.metrics import Metrics, format_metrics
+from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.training.metrics import Metrics
 
 
 class Evaluation(NamedTuple):
@@ -36,7 +36,7 @@ EvaluateFn = Callable[[Any, Batch], Evaluation]  # Receives `(state, held_out)`.
 
 
 def make_evaluate_fn(
-    engine: Engine, data: Dataset, task: Task, peers: Peers
+    engine: Program | ReferenceEngine, data: Dataset, task: Task, peers: Peers
 ) -> EvaluateFn | None:
     """Builds the per-site evaluation function for the training loop.
 
@@ -57,8 +57,16 @@ def make_evaluate_fn(
     """
     if not isinstance(data, SiteDataset) or (task.is_joint and data.has_all_sites):
         return None
+
+    def evaluate_centrally(state: Any, examples: Batch) -> Evaluation:
+        site_rows = data.held_out_by_site()
+        parts = {site: rows for site, rows in enumerate(site_rows) if len(rows)}
+        overall, *results = engine.evaluate_parts(state, examples, list(parts.values()))
+        by_site = dict(zip(parts, results, strict=True))
+        return Evaluation(overall, [by_site.get(i, {}) for i in range(len(site_rows))])
+
     if data.has_all_sites:
-        return partial(_evaluate_centrally, engine, data.held_out_by_site())
+        return evaluate_centrally
     # Joint losses and dataset-level scores such as AUC are not sums over sites.
     has_held_out = any(site.num_held_out for site in data.counts)
     if has_held_out and task.is_joint:
@@ -73,16 +81,6 @@ def make_evaluate_fn(
         )
     assert isinstance(engine, Program)
     return partial(_evaluate_federated, engine, data, jax.jit(task.measure), peers)
-
-
-def _evaluate_centrally(
-    engine: Engine, rows_by_site: Sequence[Integers], state: Any, examples: Batch
-) -> Evaluation:
-    """Evaluates all sites, given each site's row indices into `examples`."""
-    non_empty = {site: rows for site, rows in enumerate(rows_by_site) if len(rows)}
-    overall, *results = engine.evaluate_parts(state, examples, list(non_empty.values()))
-    by_site = dict(zip(non_empty, results, strict=True))
-    return Evaluation(overall, [by_site.get(i, {}) for i in range(len(rows_by_site))])
 
 
 def _evaluate_federated(
@@ -140,17 +138,3 @@ def find_worst_site(sites: Sequence[Metrics]) -> int | None:
 
     evaluated = [site for site, metrics in enumerate(sites) if metrics]
     return min(evaluated, key=score, default=None)
-
-
-def describe_metrics(metrics: Metrics, sites: Sequence[Metrics]) -> list[str]:
-    """Formats the overall metrics and, if there are sites, the worst site's metrics.
-
-    Example:
-        >>> describe_metrics({"accuracy": 0.6}, [{"accuracy": 0.9}, {"accuracy": 0.25}])
-        ['held out: accuracy 0.6', 'worst site, 1: accuracy 0.25']
-    """
-    lines = [f"held out: {format_metrics(metrics)}"]
-    worst = find_worst_site(sites)
-    if worst is not None:
-        lines.append(f"worst site, {worst}: {format_metrics(sites[worst])}")
-    return lines

@@ -7,7 +7,7 @@ use while the run is training, even from another host.
 
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
@@ -56,13 +56,13 @@ class RunStatus:
     state: str
     step: int
     steps: int | None
-    loss: float | None = None
-    evaluation: dict[str, float | None] = field(default_factory=dict)
-    evaluated_step: int | None = None
-    examples_per_second: float | None = None
-    seconds_left: float | None = None
-    checkpoint: int | None = None
-    process: dict[str, object] | None = None
+    loss: float | None
+    evaluation: dict[str, float | None]
+    evaluated_step: int | None
+    examples_per_second: float | None
+    seconds_left: float | None
+    checkpoint: int | None
+    process: dict[str, object] | None
 
 
 def read_status(run_dir: Path) -> RunStatus:

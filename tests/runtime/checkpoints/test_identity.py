@@ -169,9 +169,7 @@ def test_a_file_that_changed_is_named():
         check_identity(saved, describe_run(SCHEME, "mesh", after))
     head, _, tail = str(error.value).splitlines()
     assert head == "`y.npy` has changed since this run began:"
-    assert (
-        tail == "resume with the original data, or choose another directory with --out"
-    )
+    assert tail == "resume with the original data, or choose another output directory"
 
 
 def test_other_versions_are_told():

@@ -359,7 +359,7 @@ def test_no_process_waits_for_one_that_cannot_write(
         raise RunError("no space left on device")
 
     def fail_in_one(record):
-        if record._rank == rank:
+        if record.rank == rank:
             fail()
 
     monkeypatch.setattr(

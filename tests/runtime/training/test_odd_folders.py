@@ -51,8 +51,8 @@ VALUES = (None, True, -1, 2**70, 1e300, "x", "", [], {}, [[1]], {"x": {"x": 1}},
 def run(folder, steps=4):
     meta = describe_run(SCHEME, "reference", {"data contents": "00"})
     with open_run(folder, "tiny") as opened:
-        schedule = TrainingSchedule(steps, checkpoint_every=2)
-        train(Drift(), Numbers(), schedule, opened, meta=meta, may_resize=True)
+        schedule = TrainingSchedule(steps, checkpoint_every=2, may_resize=True)
+        train(Drift(), Numbers(), schedule, opened, meta=meta)
 
 
 @pytest.fixture(scope="module")
