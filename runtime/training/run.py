@@ -152,14 +152,16 @@ def _train_student(
     # The training loop does not return its state, so read it back from the checkpoint.
     abstract = abstract_state(engine.init(jax.random.key(scheme.train.seed)))
     state = CheckpointReader(run.checkpoints, peers=peers).restore(step, abstract)
+    if isinstance(engine, ReferenceEngine):
+        member_params = jax.tree.map(lambda *x: np.stack(x), *engine.models(state))
+    else:
+        member_params = gather_to_host(engine.executables.consolidate(state))
     with wrap_value_errors():
         if isinstance(engine, ReferenceEngine):
-            member_params = jax.tree.map(lambda *x: np.stack(x), *engine.models(state))
             student = make_reference_student(
                 scheme, session.task, member_params, session.data
             )
         else:
-            member_params = gather_to_host(engine.executables.consolidate(state))
             mesh_devices = devices.prepare_devices(
                 count_mesh_devices(scheme), num_processes=peers.num_processes
             )

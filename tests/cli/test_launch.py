@@ -132,3 +132,11 @@ def test_a_port_that_is_taken_is_worth_another_start_of_launch(
     subject = f"address {address}" if is_launched else "of this host"
     assert f"{subject} is in use" in done.stderr
     assert ("--coordinator" in done.stderr) == (not is_launched)
+
+
+def test_only_the_given_options_reach_the_workers(call, scheme):
+    given = ("--devices", "1", "--no-overlap")
+    code, job, _ = call("launch", scheme, "--hosts", "1", "--print", "slurm", *given)
+    assert code == 0
+    assert " ".join(given) in job
+    assert "--resize" not in job
