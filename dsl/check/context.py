@@ -182,13 +182,15 @@ class Context:
         num_earlier = len(self.diagnostics)
         self.current_constant = self.constants[name.text]
         self.depth += 1
-        yield self.current_constant.value
-        self.depth -= 1
-        self.current_constant = outer_constant
-        # In a chain of constants, only label the outermost use.
-        if outer_constant is None:
-            label = Label(name.span, f"used here as {target}")
-            self.diagnostics[num_earlier:] = [
-                dataclasses.replace(diagnostic, labels=(*diagnostic.labels, label))
-                for diagnostic in self.diagnostics[num_earlier:]
-            ]
+        try:
+            yield self.current_constant.value
+        finally:  # Errors are still reported after an `ErrorLimitError`.
+            self.depth -= 1
+            self.current_constant = outer_constant
+            # In a chain of constants, only label the outermost use.
+            if outer_constant is None:
+                label = Label(name.span, f"used here as {target}")
+                self.diagnostics[num_earlier:] = [
+                    dataclasses.replace(diagnostic, labels=(*diagnostic.labels, label))
+                    for diagnostic in self.diagnostics[num_earlier:]
+                ]

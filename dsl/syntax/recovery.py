@@ -5,6 +5,9 @@ to pick the message, so that the two always agree. Token types use Lark's names:
 is `)`, `RSQB` is `]` and `RBRACE` is `}`.
 """
 
+import re
+from itertools import pairwise
+
 from lark import Token
 
 from diamond.dsl.records import record
@@ -129,12 +132,14 @@ def find_token_fix(state: ErrorState) -> TokenFix | None:
 
 def respell_grouped_number(state: ErrorState) -> str | None:
     """Returns `"20_000"` if the error is the comma in `20,000`, and None otherwise."""
-    tokens = state.stream.tokens[state.index - 1 : state.index + 2]
-    if [token.type for token in tokens] != ["NUMBER", "COMMA", "NUMBER"]:
-        return None
-    left, comma, right = tokens
-    is_digit_group = left.end_pos == comma.start_pos and len(right) == 3
-    return f"{left}_{right}" if is_digit_group else None
+    text = ""
+    for token, next_token in pairwise(state.stream.tokens[state.index - 1 :]):
+        text += token
+        is_adjacent = token.end_pos == next_token.start_pos
+        if not is_adjacent or next_token.type not in ("NUMBER", "COMMA"):
+            break
+    match = re.fullmatch(r"(-?\d+(?:,\d{3})+(?:\.\d+)?),?", text)
+    return match[1].replace(",", "_") if match else None
 
 
 def lacks_phase_length(state: ErrorState) -> bool:

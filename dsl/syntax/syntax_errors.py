@@ -207,7 +207,7 @@ def _suggest_fix(state: ErrorState) -> str | None:
     if state.brace_index is None and state.accepts("LBRACE"):
         return _suggest_header(state)
     if number := respell_grouped_number(state):
-        return f"write `{number}`"
+        return f"write `{shorten(number)}`"
     if has_second_value(state):
         return "a setting takes only one value"
     previous_type = state.preceding[-1].type if state.preceding else None

@@ -317,3 +317,11 @@ def test_a_strategy_written_as_a_setting_is_sent_to_its_block(
 ) -> None:
     [error] = [d for d in findings(f"{header} {{ {setting} }}") if d.code == "D022"]
     assert f"`parallelism {{ {strategy} over AXIS }}`" in str(error.help)
+
+
+def test_errors_in_a_constant_point_at_its_use_at_the_error_limit() -> None:
+    text = f'let sizes = {[0] * 101}; data images {{ files = "a"; size = sizes }}'
+    _, diagnostics = diagnose(Source("a.diamond", text))
+    assert diagnostics[-1].code == "D017"
+    [label] = diagnostics[0].labels
+    assert label.message == "used here as `size` of `images`"
