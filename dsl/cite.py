@@ -85,14 +85,13 @@ def _cite_replicas(replicas: Replicas) -> Iterator[str]:
     yield from _cite_term(replicas.redundancy, "redundancy")
     # Some published algorithms are a combination of terms rather than a single term.
     for segment in list_segments(replicas, *CLAUSES):
-        centralization, rule, codec = (phase.term for phase in segment.phases.values())
-        if isinstance(centralization, AllReduce) and isinstance(rule, Synchronous):
-            yield DATA_PARALLEL_PAPER
-        is_averaged = isinstance(rule, Local) and isinstance(rule.outer, Average)
-        if isinstance(centralization, AllReduce) and is_averaged:
-            yield FEDAVG_PAPER
-        if isinstance(centralization, Gossip) and not isinstance(codec, NoCompression):
-            yield COMPRESSED_GOSSIP_PAPER
+        match [phase.term for phase in segment.phases.values()]:
+            case [AllReduce(), Synchronous(), _]:
+                yield DATA_PARALLEL_PAPER
+            case [AllReduce(), Local(outer=Average()), _]:
+                yield FEDAVG_PAPER
+            case [Gossip(), _, compression] if compression != NoCompression():
+                yield COMPRESSED_GOSSIP_PAPER
     for before, after in pairwise(list_clause_phases(replicas, "consistency")):
         if isinstance(before.term, Synchronous) and isinstance(after.term, Local):
             yield POST_LOCAL_SGD_PAPER

@@ -8,7 +8,7 @@ that were stored as strings, e.g. in checkpoint metadata.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import MISSING
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from diamond.dsl.check.context import Context, Target
@@ -16,9 +16,9 @@ from diamond.dsl.check.terms import read_value
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.syntax import tree
-from diamond.dsl.syntax.formatter import format_tree
+from diamond.dsl.syntax.formatter import format_blocks
 from diamond.dsl.syntax.parser import parse_value
-from diamond.dsl.syntax.printer import NO_SPAN, build_node, build_settings
+from diamond.dsl.syntax.printer import build_node, build_settings
 from diamond.dsl.vocabulary.arguments import Field
 from diamond.dsl.vocabulary.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.hardware import Hardware
@@ -49,37 +49,35 @@ def emit_scheme(scheme: Scheme, *, with_defaults: bool = False) -> str:
         }
         <BLANKLINE>
     """
-    blocks = tuple(_build_blocks(scheme, with_defaults))
-    return format_tree(tree.File(_build_name(scheme.name), blocks, NO_SPAN))
+    blocks = format_blocks(_build_blocks(scheme, with_defaults))
+    return "\n\n".join([f"scheme {scheme.name}", *blocks]) + "\n"
 
 
 def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
     """Yields a syntax tree for each part of the scheme that is set."""
+    build_body = partial(_build_body, with_defaults=with_defaults)
     for word, term in (("model", scheme.model), ("data", scheme.data)):
         if term is not None:
-            yield _build_block(
-                word, _build_body(term, with_defaults), label=term_name(term)
-            )
+            yield _build_block(word, build_body(term), label=tree.Name(term_name(term)))
     if with_defaults or scheme.train != Train():
-        yield _build_block("train", _build_body(scheme.train, with_defaults))
+        yield _build_block("train", build_body(scheme.train))
     if scheme.hardware or scheme.interruptions:
         yield _build_block("hardware", _build_hardware(scheme, with_defaults))
     if scheme.mesh:
         axes = [
-            tree.Setting(_build_name(axis.name), build_node(axis.size), NO_SPAN)
+            tree.Setting(tree.Name(axis.name), build_node(axis.size))
             for axis in scheme.mesh
         ]
         yield _build_block("mesh", axes)
     if scheme.parallelism or scheme.shards:
         yield _build_block("parallelism", _build_parallelism(scheme, with_defaults))
     for replicas in scheme.replicas:
-        yield _build_block(
-            "replicas", _build_body(replicas, with_defaults), axis=replicas.axis
-        )
+        axis = tree.Name(replicas.axis)
+        yield _build_block("replicas", build_body(replicas), over=axis)
     if scheme.distill is not None:
-        yield _build_block("distill", _build_body(scheme.distill, with_defaults))
+        yield _build_block("distill", build_body(scheme.distill))
     if scheme.policy is not None:
-        yield _build_block("policy", _build_body(scheme.policy, with_defaults))
+        yield _build_block("policy", build_body(scheme.policy))
 
 
 def _build_body(term: object, with_defaults: bool) -> list[tree.Setting]:
@@ -96,7 +94,7 @@ def _build_hardware(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statem
     for link in scheme.hardware:
         # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
         values = tuple(setting.value for setting in _build_body(link, with_defaults))
-        yield tree.LinkSetting(_build_name(link.axis), values, NO_SPAN)
+        yield tree.LinkSetting(tree.Name(link.axis), values)
     yield from build_settings(Hardware(scheme.interruptions))
 
 
@@ -104,30 +102,20 @@ def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Sta
     """Yields the `strategy over axis` statements, followed by the `shard` rules."""
     for parallel in scheme.parallelism:
         strategy = build_node(parallel.strategy, with_defaults=with_defaults)
-        assert isinstance(strategy, tree.Name | tree.CallNode)
-        yield tree.StrategySetting(strategy, _build_name(parallel.axis), NO_SPAN)
+        assert isinstance(strategy, tree.Name | tree.Call)
+        yield tree.StrategySetting(strategy, tree.Name(parallel.axis))
     for rule in scheme.shards:
-        dims = tuple(_build_name(dim) for dim in rule.dims)
-        yield tree.ShardRule(tree.String(rule.pattern, NO_SPAN), dims, NO_SPAN)
+        dims = tuple(tree.Name(dim) for dim in rule.dims)
+        yield tree.ShardRule(tree.String(rule.pattern), dims)
 
 
 def _build_block(
     word: str,
     statements: Iterable[tree.Statement],
-    label: str | None = None,
-    axis: str | None = None,
+    label: tree.Name | None = None,
+    over: tree.Name | None = None,
 ) -> tree.Block:
-    return tree.Block(
-        _build_name(word),
-        _build_name(label) if label else None,
-        _build_name(axis) if axis else None,
-        tuple(statements),
-        NO_SPAN,
-    )
-
-
-def _build_name(text: str) -> tree.Name:
-    return tree.Name(text, NO_SPAN)
+    return tree.Block(tree.Name(word), label, over, tuple(statements))
 
 
 @lru_cache(maxsize=1024)

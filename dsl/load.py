@@ -179,26 +179,6 @@ def load_source(source: Source, overrides: Sequence[str] = ()) -> LoadResult:
     return LoadResult(scheme, diagnostics, source_map)
 
 
-def diagnose(
-    source: Source, overrides: Sequence[str] = ()
-) -> tuple[Scheme | None, tuple[Diagnostic, ...]]:
-    """Checks a source, returning its errors instead of raising them.
-
-    Returns:
-        A tuple `(scheme, diagnostics)`. The scheme is None if there are errors.
-
-    Example:
-        >>> scheme, diagnostics = diagnose(Source("a.diamond", "mesh { host = 0; }"))
-        >>> diagnostics[0].message
-        'the size of axis `host` must be at least 1, not 0'
-    """
-    try:
-        scheme, warnings, _ = load_source(source, overrides)
-    except SchemeError as error:
-        return None, error.diagnostics
-    return scheme, warnings
-
-
 def _is_due_to_shortened_run(warning: Diagnostic, source_map: SourceMap) -> bool:
     """Whether a warning only arises because an override shortens the run.
 

@@ -58,7 +58,7 @@ def build_default_node(field: Field | None, name: tree.Name) -> tree.Value | Non
     """
     if field is None or field.is_required or field.default is None:
         return None
-    return build_node(field.default, field, span=name.span)
+    return replace_spans(build_node(field.default, field), name.span)
 
 
 def resolve_constant(file: tree.File, value: tree.Value | None) -> tree.Value | None:
@@ -72,7 +72,7 @@ def resolve_constant(file: tree.File, value: tree.Value | None) -> tree.Value | 
 
 
 def find_written_argument(
-    call: tree.Name | tree.CallNode, name: str
+    call: tree.Name | tree.Call, name: str
 ) -> tree.Setting | None:
     """Returns the argument `name` of a call, or None if the call omits it."""
     callee, arguments = tree.split_call(call)

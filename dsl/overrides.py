@@ -48,6 +48,7 @@ STRING_LITERAL = re.compile(r'"[^"]*"')
 UNQUOTED_STRING = re.compile(r"""[^\s"';#()]+""")
 # Characters that would end the statement, and so allow a second one to be injected.
 SEPARATOR = re.compile(r"[;\r\n#]")
+NOT_ONE_VALUE = "an override must set exactly one value"
 
 
 def apply_override(file: tree.File, text: str, start: int) -> tree.File:
@@ -64,14 +65,12 @@ def apply_override(file: tree.File, text: str, start: int) -> tree.File:
     """
     path_text, equals_sign, value_text = text.partition("=")
     if not equals_sign or not DOTTED_PATH.fullmatch(path_text):
-        diagnostic = Diagnostic(
-            "D070",
+        raise _make_syntax_error(
             "this override is not of the form `path=value`",
-            Span(start, start + len(path_text if equals_sign else text)),
-            expected="an override such as `train.steps=100` or "
+            Span(start, start + len(path_text)),
+            "an override such as `train.steps=100` or "
             "`replicas.site.consistency.every=10`",
         )
-        raise SchemeError((diagnostic,))
     path = tuple(
         tree.Name(match[0], Span(start + match.start(), start + match.end()))
         for match in re.finditer(r"\w+", path_text)
@@ -99,7 +98,7 @@ def _parse_values(
     separator = SEPARATOR.search(masked)
     if separator or not stripped:
         offset = start + (separator.start() if separator else 0)
-        raise _make_single_value_error(Span(offset, offset + 1))
+        raise _make_syntax_error(NOT_ONE_VALUE, Span(offset, offset + 1), "one value")
     # The grammar only accepts statements, so wrap the value in one. Only a `link`
     # statement takes comma-separated values.
     is_in_hardware = len(path) == 2 and path[0].text == "hardware"
@@ -115,7 +114,7 @@ def _parse_values(
             return (value,)
         case tree.Block(statements=(tree.LinkSetting(values=values),)):
             return values
-    raise _make_single_value_error(Span(start, stop))
+    raise _make_syntax_error(NOT_ONE_VALUE, Span(start, stop), "one value")
 
 
 def _clamp_span(error: Diagnostic, start: int, stop: int) -> Diagnostic:
@@ -126,9 +125,8 @@ def _clamp_span(error: Diagnostic, start: int, stop: int) -> Diagnostic:
     return replace(error, span=Span(clamped_start, clamped_stop))
 
 
-def _make_single_value_error(span: Span) -> SchemeError:
-    message = "an override must set exactly one value"
-    return SchemeError((Diagnostic("D070", message, span, "one value"),))
+def _make_syntax_error(message: str, span: Span, expected: str) -> SchemeError:
+    return SchemeError((Diagnostic("D070", message, span, expected),))
 
 
 def _reject_path(
@@ -204,7 +202,7 @@ def _set_statement(
         new = _set_in_link(old, rest, values)
     elif isinstance(old, tree.StrategySetting):
         strategy = _set_in_value(file, old.strategy, rest, values[0], "strategy")
-        if not isinstance(strategy, tree.Name | tree.CallNode):
+        if not isinstance(strategy, tree.Name | tree.Call):
             _reject_path("a strategy must be a name or a call", key)
         new = replace(old, strategy=strategy)
     elif isinstance(old, tree.Setting):
@@ -264,38 +262,34 @@ def _set_in_value(
     if not path:
         return new
     old = resolve_constant(file, old)
-    if isinstance(old, tree.ScheduleNode):
+    if isinstance(old, tree.Schedule):
         index = _find_phase_index(file, old, path[0], family)
         phases = list(old.phases)
         value, length = phases[index]
         phases[index] = (_set_in_value(file, value, path, new, family), length)
         return replace(old, phases=tuple(phases))
     name, *rest = path
-    if not isinstance(old, tree.Name | tree.CallNode):
+    if not isinstance(old, tree.Name | tree.Call):
         description = describe_value(old) if old else "a missing value"
         _reject_path(f"{description} has no argument `{name.text}`", name)
     callee, arguments = tree.split_call(old)
     field = find_argument(callee.text, name.text, family)
     argument_family = field.spec.family if field else None
     existing = find_written_argument(old, name.text)
-    if existing:
-        value = _set_in_value(file, existing.value, rest, new, argument_family)
-        argument = replace(existing, value=value)
-    else:
-        default = build_default_node(field, name)
-        value = _set_in_value(file, default, rest, new, argument_family)
-        argument = tree.Setting(name, value, name.span.to(new.span))
-    return tree.CallNode(callee, _replace_node(arguments, existing, argument), old.span)
+    current = existing.value if existing else build_default_node(field, name)
+    value = _set_in_value(file, current, rest, new, argument_family)
+    argument = tree.Setting(existing.name if existing else name, value, name.span)
+    return tree.Call(callee, _replace_node(arguments, existing, argument), old.span)
 
 
 def _find_phase_index(
-    file: tree.File, schedule: tree.ScheduleNode, name: tree.Name, family: str | None
+    file: tree.File, schedule: tree.Schedule, name: tree.Name, family: str | None
 ) -> int:
     """Returns the index of the phase whose term takes the argument `name`."""
     indices = []
     for index, (value, _) in enumerate(schedule.phases):
         term = resolve_constant(file, value)
-        if not isinstance(term, tree.Name | tree.CallNode):
+        if not isinstance(term, tree.Name | tree.Call):
             continue
         callee, _ = tree.split_call(term)
         if find_argument(callee.text, name.text, family):

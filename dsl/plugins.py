@@ -48,8 +48,7 @@ def model(function: Function) -> Function:
         >>> load_text("model linear { outputs = 3 }")[0].model
         Linear(outputs=3)
     """
-    _register_term("model", function, PluginModel)
-    return function
+    return _register_term("model", function, PluginModel)
 
 
 def loss(function: Function) -> Function:
@@ -71,8 +70,7 @@ def loss(function: Function) -> Function:
         >>> load_text("train { loss = power(exponent = 2.5) }")[0].train.loss
         Power(exponent=2.5)
     """
-    _register_term("loss", function, PluginLoss)
-    return function
+    return _register_term("loss", function, PluginLoss)
 
 
 def data(function: Function) -> Function:
@@ -94,14 +92,11 @@ def data(function: Function) -> Function:
         >>> load_text("data noise { batch = 8 }")[0].data
         Noise(batch=8)
     """
-    _register_term("data", function, PluginData)
-    return function
+    return _register_term("data", function, PluginData)
 
 
-def _register_term(
-    family: str, function: Callable[..., Any], base: type[PluginTerm]
-) -> None:
-    """Derives a dataclass from `function` and adds it to the table of `family`."""
+def _register_term(family: str, function: Function, base: type[PluginTerm]) -> Function:
+    """Adds a dataclass derived from `function` to `family`, and returns `function`."""
     name = function.__name__.lower()
     violation = find_name_violation(name)
     if violation is not None:
@@ -112,3 +107,4 @@ def _register_term(
     # Replace an earlier plugin of the same name, so that notebook cells can be rerun.
     other_entries = tuple(entry for entry in FAMILIES[family] if entry.name != name)
     FAMILIES[family] = (*other_entries, TermEntry(name, make_term(function, base)))
+    return function

@@ -115,7 +115,7 @@ SCHEMES = {
     "across": ACROSS,
     "coded": CODED,
     "late": LATE,
-    **{preset.name: with_preset(preset.name) for preset in PRESETS},
+    **{name: with_preset(name) for name in PRESETS},
 }
 
 

@@ -69,11 +69,11 @@ SHORTENED = {
 }
 PRESETS = tuple(
     Contender(
-        f"preset-{each.name}",
-        f"`{each.name}`",
-        each.name,
-        settings=(*SMALL, *SHORTENED.get(each.name, ())),
+        f"preset-{name}",
+        f"`{name}`",
+        name,
+        settings=(*SMALL, *SHORTENED.get(name, ())),
     )
-    for each in known.PRESETS
+    for name in known.PRESETS
 )
 BY_NAME = {each.name: each for each in CONTENDERS + PRESETS}

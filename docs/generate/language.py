@@ -10,9 +10,8 @@ from diamond.dsl.check.suggestions import describe_family
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.syntax.printer import (
     build_node,
-    format_after_key,
-    format_key,
     format_node,
+    format_statement,
     format_term,
 )
 from diamond.dsl.vocabulary.arguments import Field, list_fields
@@ -26,7 +25,7 @@ from diamond.dsl.vocabulary.optax.signatures import (
 )
 from diamond.dsl.vocabulary.scheme import Axis, Link
 from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry
-from diamond.dsl.vocabulary.units import QUANTITIES, UNITS, format_quantity
+from diamond.dsl.vocabulary.units import QUANTITIES, UNITS
 
 # A family -> its heading, and where its members stand.
 PLACES = {
@@ -141,9 +140,6 @@ def _default(field: Field) -> str:
         return "needed"
     if field.default is None:
         return ""
-    unit = field.spec.unit
-    if unit is not None and not QUANTITIES[unit].allows_bare_number:
-        return f"`{format_quantity(field.default, unit)}`"
     text = f"`{format_node(build_node(field.default, field))}`"
     return text if field.spec.is_implemented else f"{text}; this release has no other"
 
@@ -195,7 +191,7 @@ def arguments_of(term: type) -> Iterator[Cells]:
 
 
 def _presets() -> str:
-    rows = [(f"`{one.name}`", one.doc, _settings(one.name)) for one in PRESETS]
+    rows = [(f"`{name}`", doc, _settings(name)) for name, doc in PRESETS.items()]
     text = "First in a block `replicas over`: `include diloco`."
     return f"## The presets\n\n{text}\n\n{table(('name', 'what', 'settings'), rows)}"
 
@@ -204,9 +200,7 @@ def _settings(name: str) -> str:
     """Returns what a preset sets, as it is written in its file, on one line."""
     block = load_preset(name)
     assert block is not None
-    written = (
-        f"`{format_key(one)} {format_after_key(one)}`" for one in block.statements
-    )
+    written = (f"`{format_statement(one)}`" for one in block.statements)
     return ", ".join(written)
 
 

@@ -19,7 +19,7 @@ from diamond.dsl.check.context import (
     Target,
 )
 from diamond.dsl.check.include import apply_preset_defaults
-from diamond.dsl.check.messages import report_duplicate
+from diamond.dsl.check.messages import check_unique
 from diamond.dsl.check.suggestions import suggest_owner
 from diamond.dsl.check.terms import read_arguments, read_term, read_value
 from diamond.dsl.diagnostics.diagnostic import Label
@@ -50,6 +50,12 @@ ALLOWED_STATEMENTS: dict[str, tuple[tuple[type, ...], str]] = {
         'strategies, `tensor over chip`, and rules, `shard "*/kernel" (embed, mlp)`',
     ),
 }
+MISPLACED_HELP: dict[type, str] = {
+    tree.Include: "`include` belongs in `replicas over`",
+    tree.LinkSetting: "links belong in `hardware`",
+    tree.StrategySetting: "strategies belong in `parallelism`",
+    tree.ShardRule: "`shard` belongs in `parallelism`",
+}
 
 
 def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
@@ -58,22 +64,28 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
     A block that is unknown, has a malformed header or repeats an earlier block is
     reported and leaves the scheme unchanged.
     """
-    form = _find_form(block, ctx)
+    word = block.word.text
+    # An empty name comes from the parser's error recovery and is already reported.
+    if not word:
+        return scheme
+    form = find_block_form(word)
     if form is None:
+        ctx.report(
+            "D020",
+            f"unknown block `{shorten(word)}`",
+            block.word.span,
+            expected=join_words(BLOCK_NAMES),
+            help=did_you_mean(word, BLOCK_NAMES) or suggest_owner(word),
+        )
         return scheme
     if not _check_header(block, form, ctx):
         ctx.invalid_paths.add((form.word,))
         return scheme
-    path = block.path
-    first = ctx.blocks.setdefault(path, block)
-    if first is not block:
-        description = " over ".join(f"`{word}`" for word in path)
-        repeated = block.over or block.word
-        original = first.over or first.word
-        report_duplicate(description, repeated, original, ctx)
+    header = " over ".join(f"`{name}`" for name in block.path)
+    if not check_unique(header, block.over or block.word, ctx.top_level_names, ctx):
         return scheme
     # Errors about the entire block point at the last word of its header.
-    ctx.spans[path] = (block.over or block.label or block.word).span
+    ctx.spans[block.path] = (block.over or block.label or block.word).span
     _report_misplaced_statements(block, form, ctx)
     return replace(scheme, **_read_body(block, form, scheme, ctx))
 
@@ -87,9 +99,16 @@ def _read_body(
     if form.body == "strategies":
         strategies = _read_strategies(block, ctx)
         return {"parallelism": strategies, "shards": _read_shard_rules(block, ctx)}
-    if block.label is not None:
-        return {form.word: _read_labeled_block(block, block.label, ctx)}
     settings = block.select(tree.Setting)
+    if block.label is not None:
+        # `model mlp { width = 8 }` is read like the call `mlp(width = 8)`.
+        call = tree.Call(block.label, tuple(settings), block.span)
+        target = Target(form.word, form.word, block.path)
+        term = read_term(call, form.word, target, ctx, is_block=True)
+        if term is INVALID:
+            ctx.invalid_paths.add(block.path)
+            return {}
+        return {form.word: term}
     owner = Owner(form.word, block.path, ctx.spans[block.path], is_block=True)
     if form.body == "links":
         links = _read_links(block, ctx)
@@ -104,34 +123,6 @@ def _read_body(
     assert form.term is not None
     values = read_arguments(settings, list_fields(form.term), owner, ctx)
     return {form.word: form.term(**values)}
-
-
-def _read_labeled_block(block: tree.Block, label: tree.Name, ctx: Context) -> object:
-    """Reads `model mlp { width = 8 }` like `mlp(width = 8)`. None if it is invalid."""
-    family = block.word.text
-    call = tree.CallNode(label, tuple(block.select(tree.Setting)), block.span)
-    target = Target(family, family, block.path)
-    term = read_term(call, family, target, ctx, is_block=True)
-    if term is INVALID:
-        ctx.invalid_paths.add(block.path)
-        return None
-    return term
-
-
-def _find_form(block: tree.Block, ctx: Context) -> BlockForm | None:
-    """Returns the block's expected form, or reports an unknown block name."""
-    word = block.word.text
-    form = find_block_form(word)
-    # An empty name comes from the parser's error recovery and is already reported.
-    if form is None and word:
-        ctx.report(
-            "D020",
-            f"unknown block `{shorten(word)}`",
-            block.word.span,
-            expected=join_words(BLOCK_NAMES),
-            help=did_you_mean(word, BLOCK_NAMES) or suggest_owner(word),
-        )
-    return form
 
 
 def _check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
@@ -174,28 +165,20 @@ def _is_hardware_setting(statement: tree.Statement) -> bool:
     # misspelled.
     return isinstance(statement, tree.Setting) and (
         find_field(Hardware, statement.name.text) is not None
-        or isinstance(statement.value, tree.CallNode)
+        or isinstance(statement.value, tree.Call)
     )
 
 
 def _suggest_fix(statement: tree.Statement, form: BlockForm) -> str | None:
     """Suggests the right block or the right syntax for a misplaced statement."""
     match statement:
-        case tree.Include():
-            return "`include` belongs in `replicas over`"
-        case tree.LinkSetting():
-            return "links belong in `hardware`"
-        case tree.StrategySetting():
-            return "strategies belong in `parallelism`"
-        case tree.ShardRule():
-            return "`shard` belongs in `parallelism`"
         case tree.Setting(name, tree.Name(word)) if form.body == "strategies":
             return f"write `{word} over {name.text}`"
-        case tree.Setting(name, tree.CallNode(word)) if form.body == "strategies":
+        case tree.Setting(name, tree.Call(word)) if form.body == "strategies":
             return f"write `{word.text}(...) over {name.text}`"
         case tree.Setting(name) if form.body == "links":
             return f"write `link {name.text} = ...`"
-    return None
+    return MISPLACED_HELP.get(type(statement))
 
 
 def _read_axes(block: tree.Block, ctx: Context) -> tuple[Axis, ...]:
@@ -206,10 +189,8 @@ def _read_axes(block: tree.Block, ctx: Context) -> tuple[Axis, ...]:
     for statement in block.select(tree.Setting):
         name = statement.name.text
         path = ("mesh", name)
-        if name in seen_names:
-            report_duplicate(f"axis `{name}`", statement.name, seen_names[name], ctx)
+        if not check_unique(f"axis `{name}`", statement.name, seen_names, ctx):
             continue
-        seen_names[name] = statement.name
         target = Target("mesh", name, path, f"the size of axis `{name}`")
         size = read_value(statement.value, size_field, target, ctx)
         if size is INVALID:
@@ -226,10 +207,8 @@ def _read_links(block: tree.Block, ctx: Context) -> tuple[Link, ...]:
     seen_names: dict[str, tree.Name] = {}
     for statement in block.select(tree.LinkSetting):
         axis = statement.axis.text
-        if axis in seen_names:
-            report_duplicate(f"`link {axis}`", statement.axis, seen_names[axis], ctx)
+        if not check_unique(f"`link {axis}`", statement.axis, seen_names, ctx):
             continue
-        seen_names[axis] = statement.axis
         path = ("hardware", axis)
         ctx.spans[path] = statement.axis.span
         for extra in statement.values[len(LINK_FIELDS) :]:
@@ -253,26 +232,22 @@ def _read_links(block: tree.Block, ctx: Context) -> tuple[Link, ...]:
 def _read_strategies(block: tree.Block, ctx: Context) -> tuple[Parallel, ...]:
     """Reads the `strategy over axis` statements of `parallelism`."""
     strategies: list[Parallel] = []
-    seen_names: dict[str, tree.Name] = {}
     for statement in block.select(tree.StrategySetting):
         axis = statement.axis.text
         path = ("parallelism", axis)
+        first_span = ctx.spans.setdefault(path, statement.axis.span)
+        # A duplicate is discarded, but errors in its arguments are reported.
         target = Target("parallelism", axis, path)
-        if axis in seen_names:
+        strategy = read_term(statement.strategy, "strategy", target, ctx)
+        if first_span != statement.axis.span:
             ctx.report(
                 "D041",
                 f"axis `{axis}` has two strategies",
                 statement.axis.span,
                 help="use a separate axis for each strategy",
-                labels=(Label(seen_names[axis].span, "the other strategy"),),
+                labels=(Label(first_span, "the other strategy"),),
             )
-            # The duplicate is discarded, but errors in its arguments are reported.
-            read_term(statement.strategy, "strategy", target, ctx)
-            continue
-        seen_names[axis] = statement.axis
-        ctx.spans[path] = statement.axis.span
-        strategy = read_term(statement.strategy, "strategy", target, ctx)
-        if strategy is INVALID:
+        elif strategy is INVALID:
             ctx.invalid_paths.add(path)
         else:
             name = read_name(statement.axis, "an axis", ("parallelism",), ctx)

@@ -12,14 +12,13 @@ never wrote.
 
 import contextlib
 import dataclasses
-from collections.abc import Iterator, Mapping
-from itertools import chain
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import PurePath
 from typing import NamedTuple
 
 from diamond.dsl.check.blocks import read_block, read_name
 from diamond.dsl.check.context import MAX_DIAGNOSTICS, Context, ErrorLimitError
-from diamond.dsl.check.messages import report_duplicate
+from diamond.dsl.check.messages import check_unique
 from diamond.dsl.check.pretrained import apply_pretrained_config
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
 from diamond.dsl.diagnostics.source import Source, Span
@@ -79,12 +78,18 @@ def check_file(
     with contextlib.suppress(ErrorLimitError):
         declared = _read_file(file, Scheme(to_identifier(name)), ctx)
         scheme = apply_pretrained_config(declared, source, ctx)
-    if error_spans:
-        _suppress_follow_on_errors(file, error_spans, ctx)
+    diagnostics = [
+        d for d in ctx.diagnostics if not _is_follow_on_error(d, error_spans)
+    ]
+    for span in error_spans:
+        # A syntax error inside a block may have hidden any of its settings. Outside a
+        # block it may have hidden a whole block, so invalidate the root path `()`.
+        paths = [block.path for block in file.blocks if block.span.contains(span.start)]
+        ctx.invalid_paths.update(paths or [()])
     if scheme is not None:
         findings = (f for f in iter_findings(scheme) if _should_report(f, file, ctx))
-        ctx.diagnostics += [locate_finding(finding, ctx.spans) for finding in findings]
-    diagnostics = _sort_unique(ctx.diagnostics)
+        diagnostics += [locate_finding(finding, ctx.spans) for finding in findings]
+    diagnostics = _sort_unique(diagnostics)
     # Limit the size of the report. Errors take priority over warnings.
     errors = [d for d in diagnostics if d.severity == "error"]
     if scheme is None or len(errors) > MAX_DIAGNOSTICS:
@@ -103,22 +108,18 @@ def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:
         read_name(file.name, "a scheme", ("scheme",), ctx)
     # Collect all constants first, to tell use before definition from an unknown name.
     for let in file.constants:
-        first = ctx.constants.setdefault(let.name.text, let)
-        if first is not let:
-            report_duplicate(f"constant `{let.name.text}`", let.name, first.name, ctx)
+        name = let.name.text
+        if check_unique(f"constant `{name}`", let.name, ctx.top_level_names, ctx):
+            ctx.constants[name] = let
     for item in file.items:
         if isinstance(item, tree.Let):
             ctx.defined_constants.add(item.name.text)
         else:
             scheme = read_block(item, scheme, ctx)
     # An unknown word may be a misspelling of the unused constant.
-    if not any(d.code in UNKNOWN_NAME_CODES for d in ctx.diagnostics):
-        _report_unused_constants(file, ctx)
-    return scheme
-
-
-def _report_unused_constants(file: tree.File, ctx: Context) -> None:
-    used_names = set(_iter_referenced_names(file))
+    if any(d.code in UNKNOWN_NAME_CODES for d in ctx.diagnostics):
+        return scheme
+    used_names = set(_iter_referenced_names(file.items))
     for name, let in ctx.constants.items():
         if name not in used_names:
             ctx.report(
@@ -128,49 +129,24 @@ def _report_unused_constants(file: tree.File, ctx: Context) -> None:
                 help="use it or remove it",
                 severity="warning",
             )
+    return scheme
 
 
-def _suppress_follow_on_errors(
-    file: tree.File, error_spans: tuple[Span, ...], ctx: Context
-) -> None:
-    """Drops the diagnostics and invalidates the paths that syntax errors affect."""
-    for span in error_spans:
-        # A syntax error inside a block may have hidden any of its settings. Outside a
-        # block it may have hidden a whole block, so invalidate the root path `()`.
-        paths = [block.path for block in file.blocks if block.span.contains(span.start)]
-        ctx.invalid_paths.update(paths or [()])
-    ctx.diagnostics = [
-        d
-        for d in ctx.diagnostics
-        if d.code not in MISSING_OR_UNUSED_CODES and not _overlaps(d, error_spans)
-    ]
+def _is_follow_on_error(diagnostic: Diagnostic, error_spans: tuple[Span, ...]) -> bool:
+    """Whether a diagnostic may be a mere consequence of a syntax error."""
+    if error_spans and diagnostic.code in MISSING_OR_UNUSED_CODES:
+        return True
+    spans = [diagnostic.span, *(label.span for label in diagnostic.labels)]
+    return any(span and span.overlaps(error) for span in spans for error in error_spans)
 
 
-def _overlaps(diagnostic: Diagnostic, error_spans: tuple[Span, ...]) -> bool:
-    """Whether a diagnostic or one of its labels overlaps a syntax error."""
-    spans = [label.span for label in diagnostic.labels]
-    if diagnostic.span is not None:
-        spans.append(diagnostic.span)
-    return any(span.overlaps(error) for span in spans for error in error_spans)
-
-
-def _iter_referenced_names(file: tree.File) -> Iterator[str]:
+def _iter_referenced_names(nodes: Iterable[tree.Node]) -> Iterator[str]:
     """Yields every name that is used as a value, and so may refer to a constant."""
-    pending: list[object] = list(file.items)
-    while pending:
-        match pending.pop():
-            case tree.Name(text):
+    for node in nodes:
+        match node:
+            case tree.Name(text) | tree.NameWithUnit(tree.Name(text)):
                 yield text
-            case tree.Block(statements=children) | tree.CallNode(arguments=children):
-                pending += children
-            case tree.LinkSetting(values=values) | tree.ListNode(items=values):
-                pending += values
-            case tree.ScheduleNode(phases=phases):
-                pending += chain.from_iterable(phases)
-            case tree.StrategySetting(strategy=child) | tree.NameWithUnit(name=child):
-                pending.append(child)
-            case tree.Let(value=value) | tree.Setting(value=value):
-                pending.append(value)
+        yield from _iter_referenced_names(tree.list_children(node))
 
 
 def _should_report(finding: Finding, file: tree.File, ctx: Context) -> bool:

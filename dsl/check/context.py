@@ -102,7 +102,7 @@ class Context:
         spans: Source span of each scheme path.
         invalid_paths: Parts of the scheme that were dropped or replaced by defaults
             after an error. Later errors that depend on them are suppressed.
-        blocks: The first block for each path, to detect duplicates.
+        top_level_names: The blocks and constants so far, to detect duplicates.
         depth: Current nesting depth of constants and optax calls.
         current_constant: The constant that is being expanded, if any.
     """
@@ -112,7 +112,7 @@ class Context:
     diagnostics: list[Diagnostic] = field(default_factory=list)
     spans: dict[SchemePath, Span] = field(default_factory=dict)
     invalid_paths: set[SchemePath] = field(default_factory=set)
-    blocks: dict[SchemePath, tree.Block] = field(default_factory=dict)
+    top_level_names: dict[str, tree.Name] = field(default_factory=dict)
     depth: int = 0
     current_constant: tree.Let | None = None
 

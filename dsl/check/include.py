@@ -11,10 +11,9 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.check.context import Context, Owner
-from diamond.dsl.check.messages import report_duplicate
-from diamond.dsl.check.presets import PRESET_NAMES, load_preset
+from diamond.dsl.check.messages import check_unique
+from diamond.dsl.check.presets import PRESETS, load_preset
 from diamond.dsl.check.terms import read_arguments
-from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import Field
@@ -37,8 +36,8 @@ def preset(name: str, axis: str) -> Replicas:
     """
     values = _read_preset(name)
     if values is None:
-        all_presets = f"the presets are {join_words(PRESET_NAMES, 'and')}"
-        help_text = did_you_mean(name, PRESET_NAMES) or all_presets
+        all_presets = f"the presets are {join_words(PRESETS, 'and')}"
+        help_text = did_you_mean(name, PRESETS) or all_presets
         raise ValueError(f"unknown preset `{name}`: {help_text}")
     return Replicas(axis, **values)
 
@@ -50,7 +49,7 @@ def _read_preset(name: str) -> dict[str, Any] | None:
         return None
     settings = block.select(tree.Setting)
     ctx = Context()
-    owner = Owner("replicas", path=(), span=Span(0, 0))
+    owner = Owner("replicas", path=(), span=block.span)
     values = read_arguments(settings, REPLICAS_FIELDS, owner, ctx)
     # Presets ship with the package, so a diagnostic here is a bug in Diamond.
     assert not ctx.diagnostics, ctx.diagnostics
@@ -67,9 +66,10 @@ def apply_preset_defaults(block: tree.Block, ctx: Context) -> tuple[Field, ...]:
     includes = block.select(tree.Include)
     if not includes:
         return REPLICAS_FIELDS
-    include, *duplicates = includes
-    for duplicate in duplicates:
-        report_duplicate("`include`", duplicate.name, include.name, ctx)
+    include = includes[0]
+    seen_names: dict[str, tree.Name] = {}
+    for statement in includes:
+        check_unique("`include`", statement.name, seen_names, ctx)
     if block.statements[0] is not include:
         ctx.report(
             "D086",
@@ -84,8 +84,8 @@ def apply_preset_defaults(block: tree.Block, ctx: Context) -> tuple[Field, ...]:
             "D085",
             f"unknown preset `{include.name.text}`",
             include.name.span,
-            expected=join_words(PRESET_NAMES),
-            help=did_you_mean(include.name.text, PRESET_NAMES),
+            expected=join_words(PRESETS),
+            help=did_you_mean(include.name.text, PRESETS),
         )
         ctx.invalid_paths.add(block.path)
         return REPLICAS_FIELDS

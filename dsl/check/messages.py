@@ -119,17 +119,23 @@ def report_missing(field: Field, owner: Owner, ctx: Context) -> Invalid:
     )
 
 
-def report_duplicate(
-    description: str, duplicate: tree.Name, first: tree.Name, ctx: Context
-) -> Invalid:
-    """Reports the second occurrence of a name, with a label at the first."""
-    return ctx.report(
-        "D026",
-        f"{description} is specified more than once",
-        duplicate.span,
-        help="remove one of them",
-        labels=(Label(first.span, "first specified here"),),
-    )
+def check_unique(
+    description: str, name: tree.Name, seen_names: dict[str, tree.Name], ctx: Context
+) -> bool:
+    """Adds a name to `seen_names`, or reports it as a duplicate and returns False.
+
+    Names are compared by their `description`, which also starts the message.
+    """
+    first = seen_names.setdefault(description, name)
+    if first is not name:
+        ctx.report(
+            "D026",
+            f"{description} is specified more than once",
+            name.span,
+            help="remove one of them",
+            labels=(Label(first.span, "first specified here"),),
+        )
+    return first is name
 
 
 def report_auto(
@@ -160,13 +166,13 @@ def describe_value(node: tree.Value) -> str:
             return f'the string "{shorten(node.value)}"'
         case tree.Boolean():
             return f"the boolean `{format_node(node)}`"
-        case tree.AutoWord():
+        case tree.Auto():
             return "`auto`"
         case tree.Name():
             return f"the name `{node.text}`"
-        case tree.CallNode():
+        case tree.Call():
             return f"the call `{node.name.text}(...)`"
-        case tree.ListNode():
+        case tree.List():
             return "a list"
-        case tree.ScheduleNode():
+        case tree.Schedule():
             return "a schedule"

@@ -10,8 +10,8 @@ from typing import Any
 
 from diamond.dsl.check.context import INVALID, Context, Invalid, Target
 from diamond.dsl.check.messages import (
+    check_unique,
     report_auto,
-    report_duplicate,
     report_early_use,
     report_type_mismatch,
 )
@@ -44,11 +44,11 @@ def read_optax_call(
 
     With `table=SCHEDULES`, evaluates a hyperparameter schedule instead.
     """
-    if not isinstance(node, tree.Name | tree.CallNode):
+    if not isinstance(node, tree.Name | tree.Call):
         expected = EXPECTED_OPTIMIZER if table is OPTIMIZERS else EXPECTED_SCHEDULE
-        names = [signature.name for signature in table]
+        choices = [signature.name for signature in table]
         help_text = suggest_without_quotes(
-            node, names, allows_number=table is SCHEDULES
+            node, choices, allows_number=table is SCHEDULES
         )
         return report_type_mismatch(node, target, expected, help_text, ctx)
     name, arguments = tree.split_call(node)
@@ -60,20 +60,6 @@ def read_optax_call(
             name.text, str(target), table, sorted(ctx.defined_constants)
         )
         return ctx.add(diagnostic, name.span)
-    ctx.depth += 1
-    call = _read_call(signature, name, arguments, target, ctx)
-    ctx.depth -= 1
-    return call
-
-
-def _read_call(
-    signature: Signature,
-    name: tree.Name,
-    arguments: Sequence[tree.Setting],
-    target: Target,
-    ctx: Context,
-) -> Call | Invalid:
-    """Checks a call's arguments against the signature of an optax function."""
     # Reversed, so that the first of two duplicate arguments counts.
     names = {argument.name.text: argument.name for argument in reversed(arguments)}
     diagnostics = list(check_argument_names(signature, names))
@@ -81,23 +67,18 @@ def _read_call(
         ctx.add(diagnostic, names[argument_name].span if argument_name else name.span)
     seen_names: dict[str, tree.Name] = {}
     values: dict[str, Any] = {}
+    ctx.depth += 1
     for argument in arguments:
         parameter = signature.find_parameter(argument.name.text)
         # Unknown names were reported above.
         if parameter is None:
             continue
         # Compare by optax's name, so that `lr` and `learning_rate` count as duplicates.
-        if parameter.name in seen_names:
-            first = seen_names[parameter.name]
-            report_duplicate(f"`{parameter.name}`", argument.name, first, ctx)
-            continue
-        seen_names[parameter.name] = argument.name
-        parameter_target = Target(
-            name.text, argument.name.text, (*target.path, parameter.name)
-        )
-        values[parameter.name] = _read_parameter(
-            argument.value, parameter, parameter_target, ctx
-        )
+        key = parameter.name
+        if check_unique(f"`{key}`", argument.name, seen_names, ctx):
+            child = Target(name.text, argument.name.text, (*target.path, key))
+            values[key] = _read_parameter(argument.value, parameter, child, ctx)
+    ctx.depth -= 1
     if diagnostics or INVALID in values.values():
         return INVALID
     return Call(name.text, tuple(values.items()))
@@ -113,14 +94,14 @@ def _read_parameter(
     if isinstance(node, tree.Name) and ctx.is_constant(node.text):
         with ctx.expand_constant(node, target) as definition:
             return _read_parameter(definition, parameter, target, ctx)
-    if isinstance(node, tree.ScheduleNode):
+    if isinstance(node, tree.Schedule):
         return ctx.report(
             "D033",
             f"{target} cannot be scheduled by `X for N steps, then Y`",
             node.span,
             expected=EXPECTED_SCHEDULE if parameter.kind == "schedule" else "one value",
         )
-    if isinstance(node, tree.AutoWord):
+    if isinstance(node, tree.Auto):
         return report_auto(node.span, target, None, parameter.is_required, ctx)
     if parameter.kind == "schedule" and not isinstance(node, tree.Number):
         return read_optax_call(node, target, ctx, SCHEDULES)

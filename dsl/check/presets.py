@@ -8,34 +8,24 @@ from functools import cache
 from pathlib import Path
 
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse
 
-
-@record
-class Preset:
-    """A preset's file name (without extension) and its summary for the docs."""
-
-    name: str
-    doc: str
-
-
-PRESETS = (
-    Preset("ddp", "gradients are averaged at every step"),
-    Preset("fedavg", "replicas train separately and are averaged periodically"),
-    Preset("post_local_sgd", "averaged gradients first, then local SGD"),
-    Preset("diloco", "infrequent exchanges with an outer Nesterov optimizer"),
-    Preset("streaming_diloco", "DiLoCo in fragments, delayed, in 4 bits"),
-    Preset("easgd", "replicas and a centre are pulled towards each other"),
-    Preset("sgp", "gossip of parameters with push-sum weights"),
-    Preset("pipe_sgd", "averaged gradients, applied one step later"),
-    Preset("async_ps", "stale gradients at a sharded parameter server"),
-    Preset("powersgd", "gradients as low-rank factors"),
-    Preset("deep_gradient_compression", "sends one gradient value in a thousand"),
-    Preset("onebit_adam", "Adam whose momentum is sent as signs"),
-)
-PRESET_NAMES = [preset.name for preset in PRESETS]
+# Each preset's file name (without extension) and its summary for the docs.
+PRESETS = {
+    "ddp": "gradients are averaged at every step",
+    "fedavg": "replicas train separately and are averaged periodically",
+    "post_local_sgd": "averaged gradients first, then local SGD",
+    "diloco": "infrequent exchanges with an outer Nesterov optimizer",
+    "streaming_diloco": "DiLoCo in fragments, delayed, in 4 bits",
+    "easgd": "replicas and a centre are pulled towards each other",
+    "sgp": "gossip of parameters with push-sum weights",
+    "pipe_sgd": "averaged gradients, applied one step later",
+    "async_ps": "stale gradients at a sharded parameter server",
+    "powersgd": "gradients as low-rank factors",
+    "deep_gradient_compression": "sends one gradient value in a thousand",
+    "onebit_adam": "Adam whose momentum is sent as signs",
+}
 
 
 @cache
@@ -46,7 +36,7 @@ def load_preset(name: str) -> tree.Block | None:
         >>> load_preset("diloco").statements[0].name.text
         'consistency'
     """
-    if name not in PRESET_NAMES:
+    if name not in PRESETS:
         return None
     path = Path(__file__).parent.with_name("presets") / f"{name}.diamond"
     file, errors = parse(Source(f"{name}.diamond", path.read_text(encoding="utf-8")))

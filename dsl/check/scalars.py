@@ -14,7 +14,6 @@ from diamond.dsl.check.messages import (
     report_type_mismatch,
 )
 from diamond.dsl.check.suggestions import suggest_clause, suggest_without_quotes
-from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
@@ -36,7 +35,7 @@ def read_scalar(
         return _read_number(node, field, target, ctx)
     if isinstance(node, tree.Boolean) and bool in field.scalar_types:
         return node.value
-    if isinstance(node, tree.Name | tree.AutoWord | tree.String):
+    if isinstance(node, tree.Name | tree.Auto | tree.String):
         return _read_text(node, field, target, ctx)
     return _report_wrong_type(node, field, target, ctx)
 
@@ -45,40 +44,26 @@ def _read_number(
     node: tree.Number, field: Field, target: Target, ctx: Context
 ) -> Scalar | Invalid:
     """Converts a number to the field's base unit and type, and checks its range."""
-    # Epochs cannot be converted to steps until the size of the dataset is known.
-    if field.spec.allows_epochs and node.unit in units.UNITS["epochs"]:
-        if node.value != int(node.value):
-            return _report_wrong_type(node, field, target, ctx)
-        error = check_value(Epochs(node.value), field, str(target))
-        return ctx.add(error, node.span) if error else Epochs(node.value)
-    value = units.to_base_unit(node.value, node.unit, field.spec.unit)
-    if isinstance(value, units.UnitMismatch):
-        return report_wrong_unit(value, node.span, target, ctx)
+    is_in_epochs = field.spec.allows_epochs and node.unit in units.UNITS["epochs"]
+    quantity = "epochs" if is_in_epochs else field.spec.unit
+    if error := units.check_unit(node.unit, quantity, str(target)):
+        return ctx.add(error, node.span)
+    value = units.to_base_unit(node.value, node.unit)
     # Integer fields accept integral floats, such as `1e4`.
     if float not in field.scalar_types and isinstance(value, float):
         if not value.is_integer():
             return _report_wrong_type(node, field, target, ctx)
         value = int(value)
+    # Epochs cannot be converted to steps until the size of the dataset is known.
+    if is_in_epochs:
+        value = Epochs(value)
     if error := check_value(value, field, str(target)):
         return ctx.add(error, node.span)
     return float(value) if float in field.scalar_types else value
 
 
-def report_wrong_unit(
-    mismatch: units.UnitMismatch, span: Span, target: Target, ctx: Context
-) -> Invalid:
-    """Reports a unit that is missing, unknown or measures the wrong quantity."""
-    return ctx.report(
-        "D027",
-        f"{target} {mismatch.message}",
-        span,
-        expected=mismatch.expected,
-        help=mismatch.help,
-    )
-
-
 def _read_text(
-    node: tree.Name | tree.AutoWord | tree.String,
+    node: tree.Name | tree.Auto | tree.String,
     field: Field,
     target: Target,
     ctx: Context,

@@ -11,11 +11,11 @@ import re
 from collections.abc import Iterable, Sequence
 from itertools import product
 
-from diamond.dsl.check.presets import PRESET_NAMES
+from diamond.dsl.check.presets import PRESETS
 from diamond.dsl.diagnostics.wording import SYNONYMS, did_you_mean, find_nearest
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse_value
-from diamond.dsl.syntax.printer import format_argument, format_node
+from diamond.dsl.syntax.printer import format_node, format_statement
 from diamond.dsl.vocabulary.arguments import find_field, list_fields
 from diamond.dsl.vocabulary.block_forms import BLOCKS
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
@@ -80,7 +80,7 @@ def suggest_term(
         '`sgp` is a preset: write `include sgp` first in the block'
     """
     # Presets only apply to the settings of `replicas`.
-    presets = PRESET_NAMES if find_field(Replicas, family) else []
+    presets = PRESETS if find_field(Replicas, family) else {}
     name = word.lower()
     # Use the first suggestion that applies, from most to least reliable.
     if equivalent := _find_equivalent_term(name, family, arguments):
@@ -114,13 +114,13 @@ def _find_equivalent_term(
         return text
     text = EQUIVALENT_TERMS_WITH_ARGUMENTS.get((family, word), text)
     node = parse_value(text)
-    assert isinstance(node, tree.Name | tree.CallNode)
+    assert isinstance(node, tree.Name | tree.Call)
     name, suggested = tree.split_call(node)
     if not all(find_argument(name.text, arg.name.text, family) for arg in arguments):
         return NUMERIC_ARGUMENT.sub("...", text)
     # The user's arguments come last, so they replace suggested ones of the same name.
     merged = {argument.name.text: argument for argument in (*suggested, *arguments)}
-    return format_node(tree.CallNode(name, tuple(merged.values()), node.span))
+    return format_node(tree.Call(name, tuple(merged.values())))
 
 
 def _suggest_argument(
@@ -135,7 +135,7 @@ def _suggest_argument(
     [entry] = FAMILIES[family]
     for field in list_fields(entry.term):
         if word in field.spec.choices:
-            texts = [f"{field.name} = {word}", *map(format_argument, arguments)]
+            texts = [f"{field.name} = {word}", *map(format_statement, arguments)]
             return f"write `{entry.name}({', '.join(texts)})`"
     return None
 
@@ -170,7 +170,7 @@ def suggest_owner(word: str) -> str | None:
 def suggest_parallelism(setting: tree.Setting) -> str | None:
     """Points to `parallelism` for a setting such as `sharding = zero` or `zero = 3`."""
     for node in (setting.value, setting.name):
-        if not isinstance(node, tree.Name | tree.CallNode):
+        if not isinstance(node, tree.Name | tree.Call):
             continue
         name, _ = tree.split_call(node)
         if find_term(name.text, "strategy"):

@@ -16,10 +16,10 @@ from typing import Any
 
 from diamond.dsl.check.context import INVALID, Context, Invalid, Owner, Target
 from diamond.dsl.check.messages import (
+    check_unique,
     describe_allowed,
     list_term_names,
     report_auto,
-    report_duplicate,
     report_missing,
     report_type_mismatch,
     report_unimplemented_term,
@@ -27,7 +27,7 @@ from diamond.dsl.check.messages import (
     report_unknown_term,
 )
 from diamond.dsl.check.optax_calls import read_optax_call
-from diamond.dsl.check.scalars import read_scalar, report_not_a_list, report_wrong_unit
+from diamond.dsl.check.scalars import read_scalar, report_not_a_list
 from diamond.dsl.check.suggestions import suggest_without_quotes
 from diamond.dsl.diagnostics.wording import find_nearest, join_words
 from diamond.dsl.syntax import tree
@@ -62,17 +62,17 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
     if isinstance(node, tree.Name) and _is_constant(node, field, ctx):
         with ctx.expand_constant(node, target) as definition:
             return read_value(definition, field, target, ctx)
-    if isinstance(node, tree.AutoWord) and "auto" not in field.spec.choices:
+    if isinstance(node, tree.Auto) and "auto" not in field.spec.choices:
         expected = describe_allowed(field)
         return report_auto(node.span, target, expected, field.is_required, ctx)
-    if isinstance(node, tree.ScheduleNode):
+    if isinstance(node, tree.Schedule):
         return _read_schedule(node, field, target, ctx)
     if field.spec.family == "optimizer":
         return read_optax_call(node, target, ctx)
     if field.spec.family is not None and field.item_field is None:
         return read_term(node, field.spec.family, target, ctx)
     # Some fields take a list or a scalar, e.g. `weights = [1, 2]` or `balanced`.
-    is_list = isinstance(node, tree.ListNode) or not field.scalar_types
+    is_list = isinstance(node, tree.List) or not field.scalar_types
     value: object
     if field.item_field is not None and is_list:
         value = _read_list(node, field, field.item_field, target, ctx)
@@ -106,7 +106,7 @@ def _read_list(
     node: tree.Value, field: Field, item_field: Field, target: Target, ctx: Context
 ) -> tuple[Any, ...] | Invalid:
     """Evaluates a list to a tuple, checking each element against `item_field`."""
-    if not isinstance(node, tree.ListNode):
+    if not isinstance(node, tree.List):
         return report_not_a_list(node, field, target, ctx)
     values = []
     for index, item in enumerate(node.items):
@@ -119,7 +119,7 @@ def _read_list(
 
 
 def _read_schedule(
-    node: tree.ScheduleNode, field: Field, target: Target, ctx: Context
+    node: tree.Schedule, field: Field, target: Target, ctx: Context
 ) -> Scheduled[Any] | Invalid:
     """Evaluates `X for N steps, then Y` to a `Scheduled`."""
     if not field.spec.allows_schedule:
@@ -152,9 +152,8 @@ def _read_phase_length(node: tree.Length, target: Target, ctx: Context) -> Any:
     target = target.child(f"for {node.span.start}", description)
     if isinstance(node, tree.NameWithUnit):
         # A constant with a unit, as in `for n steps`. Check the unit separately.
-        converted = units.to_base_unit(1, node.unit.text, "steps")
-        if isinstance(converted, units.UnitMismatch):
-            return report_wrong_unit(converted, node.span, target, ctx)
+        if error := units.check_unit(node.unit.text, "steps", str(target)):
+            return ctx.add(error, node.span)
         node = node.name
     return read_value(node, _PHASE_LENGTH, target, ctx)
 
@@ -174,7 +173,7 @@ def read_term(
     Returns:
         An instance of the term's dataclass, or `INVALID`.
     """
-    if not isinstance(node, tree.Name | tree.CallNode):
+    if not isinstance(node, tree.Name | tree.Call):
         expected = join_words(list_term_names(family))
         term_names = [entry.name for entry in FAMILIES[family]]
         help_text = suggest_without_quotes(node, term_names)
@@ -205,34 +204,26 @@ def read_arguments(
     """
     field_names = [field.name for field in fields]
     by_name: dict[str, tree.Setting] = {}
+    seen_names: dict[str, tree.Name] = {}
     misspelled_fields = set()
     for argument in arguments:
         name = argument.name
-        if name.text in by_name:
-            report_duplicate(f"`{name.text}`", name, by_name[name.text].name, ctx)
-        elif name.text in field_names:
-            by_name[name.text] = argument
-        else:
+        if name.text not in field_names:
             report_unknown_argument(argument, field_names, owner, ctx)
             misspelled_fields.add(find_nearest(name.text, field_names))
+        elif check_unique(f"`{name.text}`", name, seen_names, ctx):
+            by_name[name.text] = argument
     values = {}
     for field in fields:
-        values[field.name] = INVALID if field.is_required else field.default
+        value = INVALID if field.is_required else field.default
+        target = Target(owner.name, field.name, (*owner.path, field.name))
         if field.name in by_name:
-            values[field.name] = _read_argument(by_name[field.name], field, owner, ctx)
+            value = read_value(by_name[field.name].value, field, target, ctx)
         # `local(evry = 5)` is one error, so do not also report `every` as missing.
         elif field.is_required and field.name not in misspelled_fields:
             report_missing(field, owner, ctx)
+        if value is INVALID and not field.is_required:
+            ctx.invalid_paths.add(target.path)
+            value = field.default
+        values[field.name] = value
     return values
-
-
-def _read_argument(
-    argument: tree.Setting, field: Field, owner: Owner, ctx: Context
-) -> Any:
-    """Evaluates one argument, falling back to its default after an error."""
-    target = Target(owner.name, field.name, (*owner.path, field.name))
-    value = read_value(argument.value, field, target, ctx)
-    if value is INVALID and not field.is_required:
-        ctx.invalid_paths.add(target.path)
-        return field.default
-    return value

@@ -8,9 +8,8 @@ the source again and interleaves the comments with the formatted nodes by positi
 """
 
 import bisect
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from operator import attrgetter
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
@@ -19,11 +18,10 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.lexer import lex
 from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.printer import (
-    format_after_key,
-    format_block,
     format_header,
     format_key,
     format_node,
+    format_statement,
 )
 from diamond.dsl.syntax.tree_builder import get_span
 
@@ -31,6 +29,8 @@ LINE_WIDTH = 88
 INDENT = 2
 # Longer keys are not aligned, since they would push all values far to the right.
 MAX_ALIGNED_KEY_WIDTH = 32
+# A syntax node and its indented output lines.
+_FormattedNode = tuple[tree.Node, list[str]]
 
 
 def format_text(source: Source) -> str:
@@ -46,63 +46,30 @@ def format_text(source: Source) -> str:
     file, errors = parse(source)
     if file is None or errors:
         raise SchemeError(errors, source)
-    lines = _Formatter(source).format_file(file)
+    formatter = _Formatter(source)
+    title = [(file.name, [f"scheme {file.name.text}"])] if file.name else []
+    items = [(item, formatter.format_item(item)) for item in file.items]
+    lines = formatter.join_children([], [*title, *items], Span(0, len(source.text)), 0)
     return "".join(f"{line}\n" for line in lines)
 
 
-def format_tree(file: tree.File) -> str:
-    """Formats a synthesized tree, which has no source text or comments.
-
-    Each statement is put on a separate line, with blank lines between blocks.
-    """
+def format_blocks(blocks: Iterable[tree.Block]) -> Iterator[str]:
+    """Yields the text of synthesized blocks, with each statement on a separate line."""
     formatter = _Formatter(Source("", ""))
-    sections = [[f"scheme {file.name.text}"]] if file.name else []
-    for item in file.items:
-        if isinstance(item, tree.Block) and item.statements:
-            sections.append(formatter.expand_block(item))
+    for block in blocks:
+        if block.statements:
+            yield "\n".join(formatter.expand_block(block))
         else:
-            sections.append(formatter.format_item(item).lines)
-    return "\n".join("\n".join(lines) + "\n" for lines in sections)
-
-
-@record
-class _Comment:
-    """A comment's offset in the source, and its text including the `#`."""
-
-    start: int
-    text: str
-
-
-@record
-class _FormattedNode:
-    """The output for one syntax node.
-
-    Attributes:
-        span: The node's position in the source.
-        covered_spans: The parts of `span` whose comments are already in `lines`.
-        lines: Indented output lines.
-    """
-
-    span: Span
-    covered_spans: tuple[Span, ...]
-    lines: list[str]
+            yield f"{format_header(block)} {{ }}"
 
 
 @record
 class _Chunk:
-    """The output for a node or a comment, with its original line numbers.
+    """The indented output lines for the node or comment at `span` in the source."""
 
-    Attributes:
-        first_line: Source line on which the chunk starts.
-        last_line: Source line on which the chunk ends.
-        lines: Indented output lines.
-        may_trail: Whether this is a comment that can be appended to the previous line.
-    """
-
-    first_line: int
-    last_line: int
+    span: Span
     lines: list[str]
-    may_trail: bool = False
+    is_comment: bool = False
 
 
 class _Formatter:
@@ -113,39 +80,28 @@ class _Formatter:
 
     Attributes:
         source: The text that the nodes were parsed from.
-        comments: All comments, in source order.
+        comments: Text of each comment by its offset in the source.
+        comment_offsets: The keys of `comments`, in ascending order.
     """
 
     def __init__(self, source: Source) -> None:
         self.source = source
-        self.comments = [
-            _Comment(get_span(token).start, token.rstrip())
-            for token in lex(source)
-            if token.type == "COMMENT"
-        ]
+        tokens = (token for token in lex(source) if token.type == "COMMENT")
+        self.comments = {get_span(token).start: token.rstrip() for token in tokens}
+        self.comment_offsets = list(self.comments)
 
-    def format_file(self, file: tree.File) -> list[str]:
-        """Formats a whole file."""
-        children = []
-        if file.name:
-            line = f"scheme {file.name.text}"
-            children.append(_FormattedNode(file.name.span, (), [line]))
-        children += [self.format_item(item) for item in file.items]
-        file_span = Span(0, len(self.source.text))
-        return _join_chunks([], 0, self.interleave_comments(children, file_span, 0))
-
-    def format_item(self, item: tree.Let | tree.Block) -> _FormattedNode:
+    def format_item(self, item: tree.Let | tree.Block) -> list[str]:
         """Formats a constant or a block."""
         if isinstance(item, tree.Let):
-            lines = self.format_value(f"let {item.name.text} = ", item.value, "", 0)
-            return _FormattedNode(item.span, _find_bracket_spans(item.value), lines)
+            return self.format_value(f"let {item.name.text} = ", item.value, "", 0)
+        if not item.statements and not self.find_comments(item.span):
+            return [f"{format_header(item)} {{ }}"]
+        body = "; ".join(map(format_statement, item.statements))
+        line = f"{format_header(item)} {{ {body} }}"
         first, last = self.line_range(item.span)
-        text = format_block(item)
-        is_empty = not item.statements and not self.find_comments(item.span)
         # A non-empty block is only kept on one line if the user wrote it that way.
-        if is_empty or (first == last and len(text) <= LINE_WIDTH):
-            return _FormattedNode(item.span, (item.span,), [text])
-        return _FormattedNode(item.span, (item.span,), self.expand_block(item))
+        is_one_line = first == last and len(line) <= LINE_WIDTH
+        return [line] if is_one_line else self.expand_block(item)
 
     def expand_block(self, block: tree.Block) -> list[str]:
         """Formats a block over several lines."""
@@ -160,26 +116,17 @@ class _Formatter:
         for group in groups:
             lengths = [len(format_key(statement)) for statement in group]
             width = max((n for n in lengths if n <= MAX_ALIGNED_KEY_WIDTH), default=0)
-            children += [self.format_statement(statement, width) for statement in group]
-        chunks = self.interleave_comments(children, block.span, INDENT)
+            children += [(node, self.wrap_statement(node, width)) for node in group]
         head = [f"{format_header(block)} {{"]
-        return [*_join_chunks(head, self.line_at(block.span.start), chunks), "}"]
+        return [*self.join_children(head, children, block.span, INDENT), "}"]
 
-    def format_statement(self, statement: tree.Statement, width: int) -> _FormattedNode:
+    def wrap_statement(self, statement: tree.Statement, width: int) -> list[str]:
         """Formats a statement of a block, with its key padded to `width` columns."""
         margin = " " * INDENT
         key = f"{margin}{format_key(statement):<{width}}"
         match statement:
             case tree.Setting(value=value):
-                lines = self.format_value(f"{key} = ", value, "", INDENT)
-                covered_spans = _find_bracket_spans(value)
-            case tree.StrategySetting(strategy, axis):
-                over = f" over {axis.text}"
-                lines = self.format_value(margin, strategy, over, INDENT)
-                # The strategy is itself the key, and is only padded if it is one line.
-                if len(lines) == 1:
-                    lines = [key + over]
-                covered_spans = _find_bracket_spans(strategy)
+                return self.format_value(f"{key} = ", value, "", INDENT)
             case tree.LinkSetting(values=values):
                 lines = [f"{key} ="]
                 for value in values:
@@ -187,11 +134,14 @@ class _Formatter:
                     # Each value continues the last line of the previous one.
                     prefix = f"{lines.pop()} "
                     lines += self.format_value(prefix, value, comma, INDENT)
-                covered_spans = _find_bracket_spans(*values)
-            case _:
-                lines = [f"{key} {format_after_key(statement)}".rstrip()]
-                covered_spans = ()
-        return _FormattedNode(statement.span, covered_spans, lines)
+                return lines
+            case tree.StrategySetting(strategy, axis):
+                over = f" over {axis.text}"
+                lines = self.format_value(margin, strategy, over, INDENT)
+                # The strategy is itself the key, and is only padded if it is one line.
+                if len(lines) > 1:
+                    return lines
+        return [margin + format_statement(statement, width)]
 
     def format_value(
         self, prefix: str, node: tree.Value, suffix: str, indent: int
@@ -205,89 +155,92 @@ class _Formatter:
             indent: Indentation of the enclosing statement or argument.
         """
         line = prefix + format_node(node) + suffix
-        has_comments = any(
-            self.find_comments(span) for span in _find_bracket_spans(node)
-        )
-        if not has_comments and len(line) <= LINE_WIDTH:
+        needs_wrapping = len(line) > LINE_WIDTH and bool(tree.list_children(node))
+        if not needs_wrapping and not self.find_bracketed_comments(node):
             return [line]
-        match node:
-            case tree.CallNode(arguments=()) | tree.ListNode(()) if not has_comments:
-                return [line]
-            case tree.CallNode() | tree.ListNode():
-                first, *middle, last = self.expand_brackets(node, indent)
-                return [prefix + first, *middle, last + suffix]
-            case tree.ScheduleNode():
-                return self.expand_schedule(prefix, node, suffix, indent)
-        return [line]
-
-    def expand_schedule(
-        self, prefix: str, node: tree.ScheduleNode, suffix: str, indent: int
-    ) -> list[str]:
-        """Starts each phase after the first on an indented `then` line."""
-        lines = []
-        phase_indent = indent
-        for value, length in node.phases:
-            ending = f" for {format_node(length)}," if length else suffix
-            lines += self.format_value(prefix, value, ending, phase_indent)
-            phase_indent = indent + INDENT
-            prefix = " " * phase_indent + "then "
-        return lines
-
-    def expand_brackets(
-        self, node: tree.CallNode | tree.ListNode, indent: int
-    ) -> list[str]:
-        """Formats a call or a list with one element per line and trailing commas."""
         inner_indent = indent + INDENT
+        margin = " " * inner_indent
+        if isinstance(node, tree.Schedule):
+            lines = []
+            for value, length in node.phases:
+                ending = f" for {format_node(length)}," if length else suffix
+                lines += self.format_value(prefix, value, ending, indent)
+                # Each phase after the first starts an indented `then` line.
+                prefix, indent = f"{margin}then ", inner_indent
+            return lines
+        # A call or a list gets one element per line, with trailing commas.
+        assert isinstance(node, tree.Call | tree.List)
         elements: Sequence[tree.Setting | tree.Value]
-        if isinstance(node, tree.CallNode):
+        if isinstance(node, tree.Call):
             opener, elements, closer = f"{node.name.text}(", node.arguments, ")"
         else:
             opener, elements, closer = "[", node.items, "]"
-        children = [self.format_element(element, inner_indent) for element in elements]
-        chunks = self.interleave_comments(children, node.span, inner_indent)
-        lines = _join_chunks([opener], self.line_at(node.span.start), chunks)
-        return [*lines, " " * indent + closer]
+        children = []
+        for element in elements:
+            if isinstance(element, tree.Setting):
+                key, value = f"{element.name.text} = ", element.value
+            else:
+                key, value = "", element
+            lines = self.format_value(margin + key, value, ",", inner_indent)
+            children.append((element, lines))
+        lines = self.join_children([prefix + opener], children, node.span, inner_indent)
+        return [*lines, " " * indent + closer + suffix]
 
-    def format_element(
-        self, element: tree.Setting | tree.Value, indent: int
-    ) -> _FormattedNode:
-        """Formats an argument of a call or an item of a list, with its comma."""
-        if isinstance(element, tree.Setting):
-            key, value = f"{element.name.text} = ", element.value
-        else:
-            key, value = "", element
-        lines = self.format_value(" " * indent + key, value, ",", indent)
-        return _FormattedNode(element.span, _find_bracket_spans(value), lines)
+    def join_children(
+        self,
+        head: list[str],
+        children: Sequence[_FormattedNode],
+        region: Span,
+        indent: int,
+    ) -> list[str]:
+        """Appends `children` and the comments in `region` to the line that opens it.
 
-    def interleave_comments(
+        Trailing comments are reattached to their line. Runs of blank lines collapse to
+        one, and blank lines directly after `head` are removed. A file has no `head`.
+        """
+        lines = list(head)
+        previous_line, _ = self.line_range(region)
+        for index, chunk in enumerate(self.add_comments(children, region, indent)):
+            first, last = self.line_range(chunk.span)
+            if lines and chunk.is_comment and first == previous_line:
+                lines[-1] += f"  {chunk.lines[0].lstrip()}"
+            elif index > 0 and first - previous_line > 1:
+                lines += ["", *chunk.lines]
+            else:
+                lines += chunk.lines
+            previous_line = last
+        return lines
+
+    def add_comments(
         self, children: Sequence[_FormattedNode], region: Span, indent: int
-    ) -> Iterator[_Chunk]:
-        """Yields `children` and the other comments in `region`, in source order."""
-        offset = region.start
-        for child in children:
-            yield from self.format_comments(Span(offset, child.span.start), indent)
-            first, last = self.line_range(child.span)
+    ) -> list[_Chunk]:
+        """Returns `children` and the other comments in `region`, in source order."""
+        margin = " " * indent
+        unplaced = self.find_comments(region)
+        chunks = []
+        for node, lines in children:
+            offsets = self.find_comments(node.span)
+            unplaced -= offsets
             # Move comments that have no position in the node's lines above the node.
-            for comment in self.find_comments(child.span):
-                if not any(
-                    span.contains(comment.start) for span in child.covered_spans
-                ):
-                    yield _Chunk(first, first, [" " * indent + comment.text])
-            yield _Chunk(first, last, child.lines)
-            offset = child.span.stop
-        yield from self.format_comments(Span(offset, region.stop), indent)
+            moved = sorted(offsets - self.find_bracketed_comments(node))
+            comment_lines = [margin + self.comments[offset] for offset in moved]
+            chunks.append(_Chunk(node.span, comment_lines + lines))
+        for offset in unplaced:
+            line = margin + self.comments[offset]
+            chunks.append(_Chunk(Span(offset, offset), [line], is_comment=True))
+        return sorted(chunks, key=lambda chunk: chunk.span.start)
 
-    def format_comments(self, span: Span, indent: int) -> Iterator[_Chunk]:
-        """Yields one chunk for each comment in `span`."""
-        for comment in self.find_comments(span):
-            line = self.line_at(comment.start)
-            yield _Chunk(line, line, [" " * indent + comment.text], may_trail=True)
+    def find_comments(self, span: Span) -> set[int]:
+        """Returns the offsets of the comments that start in a span."""
+        start = bisect.bisect_left(self.comment_offsets, span.start)
+        stop = bisect.bisect_left(self.comment_offsets, span.stop)
+        return set(self.comment_offsets[start:stop])
 
-    def find_comments(self, span: Span) -> list[_Comment]:
-        """Returns the comments that start in a span."""
-        start = bisect.bisect_left(self.comments, span.start, key=attrgetter("start"))
-        stop = bisect.bisect_left(self.comments, span.stop, key=attrgetter("start"))
-        return self.comments[start:stop]
+    def find_bracketed_comments(self, node: tree.Node) -> set[int]:
+        """Returns the offsets of the comments in a node's blocks, calls and lists."""
+        if isinstance(node, tree.Block | tree.Call | tree.List):
+            return self.find_comments(node.span)
+        return set().union(*map(self.find_bracketed_comments, tree.list_children(node)))
 
     def has_blank_line(self, gap: Span) -> bool:
         """Whether the gap between two statements contains a blank line."""
@@ -298,41 +251,6 @@ class _Formatter:
         # Between statements, a line without a comment has only spaces and separators.
         return any("#" not in line for line in inner_lines)
 
-    def line_at(self, offset: int) -> int:
-        """Returns the source line number of an offset."""
-        return self.source.locate(offset)[0]
-
     def line_range(self, span: Span) -> tuple[int, int]:
         """Returns the numbers of the first and the last line of a span."""
-        return self.line_at(span.start), self.line_at(span.stop)
-
-
-def _find_bracket_spans(*values: tree.Value) -> tuple[Span, ...]:
-    """Returns the spans of the outermost calls and lists in `values`."""
-    spans = []
-    for value in values:
-        if isinstance(value, tree.CallNode | tree.ListNode):
-            spans.append(value.span)
-        elif isinstance(value, tree.ScheduleNode):
-            spans += _find_bracket_spans(*(phase for phase, _ in value.phases))
-    return tuple(spans)
-
-
-def _join_chunks(
-    head: list[str], previous_line: int, chunks: Iterator[_Chunk]
-) -> list[str]:
-    """Appends chunks to `head`, which ends on source line `previous_line`.
-
-    Trailing comments are reattached to their line. Runs of blank lines collapse to one,
-    and blank lines directly after `head` are removed.
-    """
-    lines = list(head)
-    for index, chunk in enumerate(chunks):
-        if chunk.may_trail and chunk.first_line == previous_line:
-            lines[-1] += f"  {chunk.lines[0].lstrip()}"
-        elif index > 0 and chunk.first_line - previous_line > 1:
-            lines += ["", *chunk.lines]
-        else:
-            lines += chunk.lines
-        previous_line = chunk.last_line
-    return lines
+        return self.source.locate(span.start)[0], self.source.locate(span.stop)[0]

@@ -148,8 +148,8 @@ def prepare_tokens(
             continue
         is_value = bool(tokens) and tokens[-1].type in ("EQUAL", "LSQB")
         is_call = next_token is not None and next_token.type == "LPAR"
-        error = _diagnose_token(token, is_value and not is_call)
-        tokens.append(_replace_bad_token(token) if error else token)
+        repaired, error = _repair_token(token, is_value and not is_call)
+        tokens.append(repaired)
         if error:
             errors.append(error)
         if token.type == "BAD_STRING" and not _is_closed(token):
@@ -160,8 +160,8 @@ def prepare_tokens(
     return TokenStream(tuple(tokens), brackets, frozenset(unclosed_strings)), errors
 
 
-def _diagnose_token(token: Token, is_value: bool) -> Diagnostic | None:
-    """Returns the error for a malformed token, or None.
+def _repair_token(token: Token, is_value: bool) -> tuple[Token, Diagnostic | None]:
+    """Returns a valid token to use, and the error if `token` was malformed.
 
     `is_value` marks a token in value position, which may be an unquoted file name.
     """
@@ -171,14 +171,17 @@ def _diagnose_token(token: Token, is_value: bool) -> Diagnostic | None:
                 parse_number(token)
             except ValueError as reason:
                 message = f"number out of range: {reason}"
-                return Diagnostic("D008", message, get_span(token))
+                error = Diagnostic("D008", message, get_span(token))
+                return token.update("NUMBER", "0"), error
         case "BAD_NUMBER":
-            return _explain_bad_number(token)
+            return token.update("NUMBER", "0"), _explain_bad_number(token)
         case "BAD_STRING":
-            return _explain_bad_string(token)
+            text = f'"{token[1:-1]}"'
+            return token.update("STRING", text), _explain_bad_string(token)
         case "BAD_NAME":
-            return _explain_bad_name(token, is_value)
-    return None
+            name = to_identifier(token)
+            return token.update("NAME", name), _explain_bad_name(token, is_value)
+    return token, None
 
 
 def _explain_bad_number(token: Token) -> Diagnostic:
@@ -225,16 +228,6 @@ def _explain_bad_name(token: Token, is_value: bool) -> Diagnostic:
         expected="letters a-z, digits and `_`",
         help=f"write `{shorten(name)}`" if name.isascii() else None,
     )
-
-
-def _replace_bad_token(token: Token) -> Token:
-    """Returns the valid token that replaces an invalid one."""
-    match token.type:
-        case "BAD_NUMBER" | "NUMBER":
-            return token.update("NUMBER", "0")
-        case "BAD_STRING":
-            return token.update("STRING", f'"{token[1:-1]}"')
-    return token.update("NAME", to_identifier(token))
 
 
 def _is_closed(token: Token) -> bool:

@@ -6,6 +6,8 @@ LALR parser token by token, which also allows keywords to double as ordinary nam
 `recovery` has the heuristics for repairs, and `syntax_errors` builds the messages.
 """
 
+from dataclasses import dataclass, field
+
 from lark import Token
 from lark.exceptions import UnexpectedToken
 
@@ -64,6 +66,7 @@ def parse(
     return file, tuple(errors)
 
 
+@dataclass
 class RecoveringParser:
     """An LALR parser with statement-level (panic-mode) error recovery.
 
@@ -72,9 +75,9 @@ class RecoveringParser:
 
     Attributes:
         stream: The input.
+        errors: Syntax errors found so far, starting with the lexer's.
         source_kind: The source's description in messages.
         lalr: The underlying LALR parser.
-        errors: Syntax errors found so far.
         index: Index of the next token.
         statement_start: Index of the current statement's first token.
         brace_indices: Indices of the `{` tokens that are currently open.
@@ -83,17 +86,15 @@ class RecoveringParser:
         has_statement: Whether any token other than a separator has been accepted.
     """
 
-    def __init__(
-        self, stream: TokenStream, lexer_errors: list[Diagnostic], source_kind: str
-    ) -> None:
-        self.stream = stream
-        self.source_kind = source_kind
-        self.lalr = IncrementalParser()
-        self.errors = list(lexer_errors)
-        self.index = self.statement_start = 0
-        self.brace_indices: list[int] = []
-        self.statement_has_error = False
-        self.has_statement = False
+    stream: TokenStream
+    errors: list[Diagnostic]
+    source_kind: str
+    lalr: IncrementalParser = field(default_factory=IncrementalParser)
+    index: int = 0
+    statement_start: int = 0
+    brace_indices: list[int] = field(default_factory=list)
+    statement_has_error: bool = False
+    has_statement: bool = False
 
     def parse_all(self) -> tree.File | None:
         """Parses all tokens; returns None after too many errors."""
@@ -195,7 +196,13 @@ class RecoveringParser:
             self.lalr.discard_statement()
         brace_index = self.find_block_brace()
         if is_unclosed:
-            self.close_block(state)
+            # Close the block, and rewind to parse the statement again at the top level.
+            if state.token.type != "$END":
+                self.index = self.statement_start
+            self.insert_token("RBRACE", "}")
+            self.insert_token("NEWLINE", "\n")
+            self.brace_indices.pop()
+            self.statement_has_error = False
         elif brace_index is not None:
             self.open_block(brace_index)
         else:
@@ -205,16 +212,6 @@ class RecoveringParser:
         """Feeds the parser a zero-width token that is missing from the text."""
         offset = self.stream.tokens[self.index].start_pos
         self.lalr.feed(Token(token_type, text, start_pos=offset, end_pos=offset))
-
-    def close_block(self, state: ErrorState) -> None:
-        """Continues as if the open block had been closed before this statement."""
-        # Rewind, so that the statement is parsed again at the top level.
-        if state.token.type != "$END":
-            self.index = self.statement_start
-        self.insert_token("RBRACE", "}")
-        self.insert_token("NEWLINE", "\n")
-        self.brace_indices.pop()
-        self.statement_has_error = False
 
     def find_block_brace(self) -> int | None:
         """Returns the index of the `{` that follows the broken header of a block."""

@@ -8,18 +8,13 @@ comments on top of them.
 
 from functools import partial
 
-from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import Field, list_fields
-from diamond.dsl.vocabulary.constraints import Quantity
-from diamond.dsl.vocabulary.optax.signatures import find_signature
+from diamond.dsl.vocabulary.optax.signatures import ALIASES, find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Call
-from diamond.dsl.vocabulary.units import QUANTITIES, format_quantity
-
-# The span of nodes without source text.
-NO_SPAN = Span(0, 0)
+from diamond.dsl.vocabulary.units import from_base_unit
 
 
 def format_term(term: object, with_defaults: bool = False) -> str:
@@ -40,11 +35,7 @@ def format_term(term: object, with_defaults: bool = False) -> str:
 
 
 def build_node(
-    value: object,
-    field: Field | None = None,
-    *,
-    with_defaults: bool = False,
-    span: Span = NO_SPAN,
+    value: object, field: Field | None = None, *, with_defaults: bool = False
 ) -> tree.Value:
     """Returns a syntax node that the checker would evaluate to `value`.
 
@@ -53,91 +44,76 @@ def build_node(
         field: Declaration of the argument that holds `value`. It determines a number's
             unit and whether a string is quoted.
         with_defaults: Also include arguments that have their default value.
-        span: The span to give to every new node.
 
     Example:
         >>> from diamond.dsl.vocabulary import Cast
         >>> [format_node(build_node(f.default, f)) for f in list_fields(Cast)]
         ['bf16', 'false', '[]']
     """
-    build_child = partial(build_node, with_defaults=with_defaults, span=span)
-    # `bool` is a subclass of `int`, so it must be matched first.
+    build_child = partial(build_node, with_defaults=with_defaults)
+    quantity = field.spec.unit if field else None
+    # `bool` and `Epochs` are subclasses of `int`, so they must be matched first.
     match value:
         case bool():
-            return tree.Boolean(value, span)
+            return tree.Boolean(value)
+        case Epochs():
+            return _build_number(int(value), "epoch" if int(value) == 1 else "epochs")
         case int() | float():
-            return _build_number(value, field.spec.unit if field else None, span)
+            return _build_number(*from_base_unit(value, quantity))
         case str() if field and field.spec.is_unquoted:
-            return tree.Name(value, span)
+            return tree.Name(value)
         case str():
-            return tree.String(value, span)
+            return tree.String(value)
         case tuple():
-            return tree.ListNode(tuple(map(build_child, value)), span)
+            return tree.List(tuple(map(build_child, value)))
         case Auto():
-            return tree.AutoWord(span)
+            return tree.Auto()
         case Scheduled(phases):
-            nodes = []
-            for term, num_steps in phases:
-                length = None
-                if num_steps is not None:
-                    length = tree.Number(num_steps, "steps", str(num_steps), span)
-                nodes.append((build_child(term), length))
-            return tree.ScheduleNode(tuple(nodes), span)
-    name = tree.Name(value.name if isinstance(value, Call) else term_name(value), span)
-    settings = build_settings(value, with_defaults=with_defaults, span=span)
-    return tree.CallNode(name, settings, span) if settings else name
+            nodes = (
+                (build_child(term), _build_number(length, "steps") if length else None)
+                for term, length in phases
+            )
+            return tree.Schedule(tuple(nodes))
+    name = tree.Name(value.name if isinstance(value, Call) else term_name(value))
+    settings = build_settings(value, with_defaults=with_defaults)
+    return tree.Call(name, settings) if settings else name
 
 
-def _build_number(value: float, quantity: Quantity | None, span: Span) -> tree.Number:
-    if isinstance(value, Epochs):
-        unit = "epoch" if value == Epochs(1) else "epochs"
-        return tree.Number(int(value), unit, str(int(value)), span)
-    if quantity is None or QUANTITIES[quantity].allows_bare_number:
-        return tree.Number(value, None, repr(value), span)
-    # Times, sizes and bandwidths only parse back if they have a unit.
-    text, unit = format_quantity(value, quantity).split()
-    return tree.Number(int(text) if text.isdigit() else float(text), unit, text, span)
+def _build_number(value: float, unit: str | None) -> tree.Number:
+    return tree.Number(value, unit, text=str(value))
 
 
 def build_settings(
-    term: object, *, with_defaults: bool = False, span: Span = NO_SPAN
+    term: object, *, with_defaults: bool = False
 ) -> tuple[tree.Setting, ...]:
     """Returns the arguments of a term or optax `Call` as `name = value` nodes.
 
     Defaults are omitted unless `with_defaults` is set. A default of None is always
     omitted, because the language has no literal for it.
     """
+    fields = {field.name: field for field in list_fields(type(term))}
+    values = {name: getattr(term, name) for name in fields}
     if isinstance(term, Call):
-        fields, values = {}, _collect_optax_arguments(term, with_defaults)
-    else:
-        fields = {field.name: field for field in list_fields(type(term))}
-        values = {name: getattr(term, name) for name in fields}
+        # An optax call stores only its explicit arguments, under optax's names.
+        signature = find_signature(term.name)
+        if signature and with_defaults:
+            values = {p.short_name: p.default for p in signature.parameters}
+        values |= {ALIASES.get(name, name): value for name, value in term.arguments}
     settings = []
     for name, value in values.items():
         field = fields.get(name)
         omitted_value = field.default if field and not with_defaults else None
         if value != omitted_value:
-            node = build_node(value, field, with_defaults=with_defaults, span=span)
-            settings.append(tree.Setting(tree.Name(name, span), node, span))
+            node = build_node(value, field, with_defaults=with_defaults)
+            settings.append(tree.Setting(tree.Name(name), node))
     return tuple(settings)
-
-
-def _collect_optax_arguments(call: Call, with_defaults: bool) -> dict[str, object]:
-    """Returns a call's arguments under the language's names, such as `lr`."""
-    # An optax call stores only its explicit arguments, under optax's names.
-    signature = find_signature(call.name)
-    parameters = signature.parameters if signature else ()
-    short_names = {p.name: p.short_name for p in parameters}
-    defaults = {p.name: p.default for p in parameters} if with_defaults else {}
-    arguments = defaults | dict(call.arguments)
-    return {short_names.get(name, name): value for name, value in arguments.items()}
 
 
 def format_node(node: tree.Value | tree.Length) -> str:
     """Formats a value node on one line, preserving the spelling of numbers.
 
     Example:
-        >>> format_node(tree.Number(30, "ms", "30", Span(0, 5)))
+        >>> format_node(tree.Number(30, "ms", "30"))
         '30 ms'
     """
     match node:
@@ -151,20 +127,15 @@ def format_node(node: tree.Value | tree.Length) -> str:
             return f'"{node.value}"'
         case tree.Boolean():
             return "true" if node.value else "false"
-        case tree.AutoWord():
+        case tree.Auto():
             return "auto"
-        case tree.CallNode():
-            arguments = map(format_argument, node.arguments)
+        case tree.Call():
+            arguments = map(format_statement, node.arguments)
             return f"{node.name.text}({', '.join(arguments)})"
-        case tree.ListNode():
+        case tree.List():
             return f"[{', '.join(format_node(item) for item in node.items)}]"
-        case tree.ScheduleNode():
+        case tree.Schedule():
             return ", then ".join(format_phase(*phase) for phase in node.phases)
-
-
-def format_argument(argument: tree.Setting) -> str:
-    """Formats an argument of a call as `name = value`."""
-    return f"{argument.name.text} = {format_node(argument.value)}"
 
 
 def format_phase(value: tree.Value, length: tree.Length | None) -> str:
@@ -187,19 +158,20 @@ def format_key(statement: tree.Statement) -> str:
             return f"shard {format_node(statement.pattern)}"
 
 
-def format_after_key(statement: tree.Statement) -> str:
-    """Formats the remainder of a statement, e.g. `= 4` or `over host`."""
+def format_statement(statement: tree.Statement, key_width: int = 0) -> str:
+    """Formats a statement or an argument, with its key padded to `key_width`."""
+    key = format_key(statement).ljust(key_width)
     match statement:
         case tree.Include():
-            return ""
+            return key.rstrip()
         case tree.Setting():
-            return f"= {format_node(statement.value)}"
+            return f"{key} = {format_node(statement.value)}"
         case tree.LinkSetting():
-            return f"= {', '.join(format_node(value) for value in statement.values)}"
+            return f"{key} = {', '.join(map(format_node, statement.values))}"
         case tree.StrategySetting():
-            return f"over {statement.axis.text}"
+            return f"{key} over {statement.axis.text}"
         case tree.ShardRule():
-            return f"({', '.join(name.text for name in statement.dims)})"
+            return f"{key} ({', '.join(name.text for name in statement.dims)})"
 
 
 def format_header(block: tree.Block) -> str:
@@ -207,12 +179,3 @@ def format_header(block: tree.Block) -> str:
     label = f" {block.label.text}" if block.label else ""
     over = f" over {block.over.text}" if block.over else ""
     return f"{block.word.text}{label}{over}"
-
-
-def format_block(block: tree.Block) -> str:
-    """Returns a block on one line."""
-    body = "; ".join(
-        f"{format_key(statement)} {format_after_key(statement)}".rstrip()
-        for statement in block.statements
-    )
-    return format_header(block) + (f" {{ {body} }}" if body else " { }")

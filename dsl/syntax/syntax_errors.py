@@ -1,9 +1,9 @@
 """Turns a parser error into a diagnostic with a suggested fix.
 
 The parser calls `explain_error` with the rejected token and the set of token types it
-would have accepted. Each `_explain_*` function recognizes one common mistake and
-otherwise returns None, and "unexpected token" is the fallback. Token types use Lark's
-names: `RPAR` is `)`, `RSQB` is `]` and `RBRACE` is `}`.
+would have accepted. Common mistakes get their own message, and "unexpected token" is
+the fallback. Token types use Lark's names: `RPAR` is `)`, `RSQB` is `]` and `RBRACE` is
+`}`.
 """
 
 from lark import Token
@@ -56,24 +56,34 @@ LAST_PHASE_HELP = "the last phase must not have a length: `X for 500 steps, then
 
 def explain_error(state: ErrorState) -> Diagnostic:
     """Returns the most specific diagnostic for a syntax error."""
-    return (
-        _explain_unclosed_bracket(state)
-        or _explain_unclosed_block(state)
-        or _explain_unopened_bracket(state)
-        or _explain_unnamed_argument(state)
-        or _explain_missing_length(state)
-        or _explain_missing_link(state)
-        or _explain_unexpected_token(state)
-    )
-
-
-def _explain_unclosed_block(state: ErrorState) -> Diagnostic | None:
-    """Recognizes a block that lacks its `}`."""
-    if state.brace_index is None or not is_block_unclosed(state):
-        return None
-    is_at_end = state.token.type == "$END"
-    expected_at = get_span(state.token if is_at_end else state.first_token)
-    return _make_unclosed_error(state.stream.tokens[state.brace_index], expected_at)
+    tokens, brace_index = state.stream.tokens, state.brace_index
+    span, first_span = get_span(state.token), get_span(state.first_token)
+    if error := _explain_unclosed_bracket(state):
+        return error
+    if brace_index is not None and is_block_unclosed(state):
+        expected_at = span if state.token.type == "$END" else first_span
+        return _make_unclosed_error(tokens[brace_index], expected_at)
+    matched_closers = state.stream.closing_brackets.values()
+    if state.token.type in OPENER_OF and state.index not in matched_closers:
+        return Diagnostic("D012", f"unmatched `{state.token}`", span, help="remove it")
+    if error := _explain_unnamed_argument(state):
+        return error
+    # `X, then Y` written for `X for N steps, then Y`.
+    if lacks_phase_length(state):
+        return Diagnostic(
+            "D010",
+            "a phase before `then` has no length",
+            span,
+            expected="`for` and a number of steps",
+            help=PHASE_LENGTH_HELP,
+        )
+    # `site = 1 Gbit/s, 30 ms` without the keyword `link`.
+    is_in_hardware = brace_index is not None and tokens[brace_index - 1] == "hardware"
+    if is_in_hardware and has_second_value(state):
+        name = shorten(state.first_token)
+        message = f"`link` is missing before `{name}`"
+        return Diagnostic("D010", message, first_span, f"`link {name} = ...`")
+    return _explain_unexpected_token(state)
 
 
 def _explain_unclosed_bracket(state: ErrorState) -> Diagnostic | None:
@@ -100,15 +110,6 @@ def _make_unclosed_error(bracket: Token, expected_at: Span) -> Diagnostic:
         expected=f"`{CLOSING_BRACKET[bracket]}`",
         labels=(Label(get_span(bracket), "opened here"),),
     )
-
-
-def _explain_unopened_bracket(state: ErrorState) -> Diagnostic | None:
-    """Recognizes a closing bracket without a partner."""
-    partners = state.stream.closing_brackets
-    if state.token.type not in OPENER_OF or state.index in partners.values():
-        return None
-    message = f"unmatched `{state.token}`"
-    return Diagnostic("D012", message, get_span(state.token), help="remove it")
 
 
 def _explain_unnamed_argument(state: ErrorState) -> Diagnostic | None:
@@ -145,32 +146,6 @@ def _find_first_argument(word: str) -> str | None:
         if fields:
             return fields[0].name
     return None
-
-
-def _explain_missing_length(state: ErrorState) -> Diagnostic | None:
-    """Recognizes `X, then Y` written for `X for N steps, then Y`."""
-    if not lacks_phase_length(state):
-        return None
-    return Diagnostic(
-        "D010",
-        "a phase before `then` has no length",
-        get_span(state.token),
-        expected="`for` and a number of steps",
-        help=PHASE_LENGTH_HELP,
-    )
-
-
-def _explain_missing_link(state: ErrorState) -> Diagnostic | None:
-    """Recognizes `site = 1 Gbit/s, 30 ms` in `hardware` without the keyword `link`."""
-    if state.brace_index is None or not has_second_value(state):
-        return None
-    if state.stream.tokens[state.brace_index - 1] != "hardware":
-        return None
-    name = shorten(state.first_token)
-    message = f"`link` is missing before `{name}`"
-    return Diagnostic(
-        "D010", message, get_span(state.first_token), f"`link {name} = ...`"
-    )
 
 
 def _explain_unexpected_token(state: ErrorState) -> Diagnostic:

@@ -12,13 +12,17 @@ for diagnostics. In outline (see `grammar/diamond.lark` for the details):
               | [value, ...] | value for length, then value
     length    = number [unit] | name [unit]
 
-Class and field names appear in the JSON of `diamondc compile --emit ast`.
+Renaming a class or a field affects the JSON of `diamondc compile --emit ast`.
 """
 
+from collections.abc import Sequence
 from typing import TypeVar
 
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.records import record
+
+# The span of nodes without source text.
+NO_SPAN = Span(0, 0)
 
 
 @record
@@ -26,7 +30,7 @@ class Name:
     """An identifier: a built-in name, a constant or a mesh axis."""
 
     text: str
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -43,7 +47,7 @@ class Number:
     value: int | float
     unit: str | None
     text: str
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -51,7 +55,7 @@ class String:
     """A string, without its quotes."""
 
     value: str
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -59,14 +63,14 @@ class Boolean:
     """`true` or `false`."""
 
     value: bool
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
-class AutoWord:
+class Auto:
     """The word `auto`."""
 
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -75,24 +79,24 @@ class Setting:
 
     name: Name
     value: "Value"
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
-class CallNode:
+class Call:
     """A call with keyword arguments, e.g. `local(every = 50)`."""
 
     name: Name
     arguments: tuple[Setting, ...]
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
-class ListNode:
+class List:
     """Values in brackets, `["*norm*", "head/*"]`."""
 
     items: tuple["Value", ...]
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -101,21 +105,21 @@ class NameWithUnit:
 
     name: Name
     unit: Name
-    span: Span
+    span: Span = NO_SPAN
 
 
 Length = Number | Name | NameWithUnit
 
 
 @record
-class ScheduleNode:
+class Schedule:
     """`X for N steps, then Y` as `(value, length)` pairs. The last length is None."""
 
     phases: tuple[tuple["Value", Length | None], ...]
-    span: Span
+    span: Span = NO_SPAN
 
 
-Value = Number | String | Boolean | AutoWord | Name | CallNode | ListNode | ScheduleNode
+Value = Number | String | Boolean | Auto | Name | Call | List | Schedule
 
 
 @record
@@ -124,7 +128,7 @@ class Let:
 
     name: Name
     value: Value
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -132,7 +136,7 @@ class Include:
     """`include preset`: the settings of a preset, which the block can override."""
 
     name: Name
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -141,16 +145,16 @@ class LinkSetting:
 
     axis: Name
     values: tuple[Value, ...]
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
 class StrategySetting:
     """`strategy over axis` in `parallelism`."""
 
-    strategy: Name | CallNode
+    strategy: Name | Call
     axis: Name
-    span: Span
+    span: Span = NO_SPAN
 
 
 @record
@@ -159,7 +163,7 @@ class ShardRule:
 
     pattern: String
     dims: tuple[Name, ...]
-    span: Span
+    span: Span = NO_SPAN
 
 
 Statement = Setting | Include | LinkSetting | StrategySetting | ShardRule
@@ -181,7 +185,7 @@ class Block:
     label: Name | None
     over: Name | None
     statements: tuple[Statement, ...]
-    span: Span
+    span: Span = NO_SPAN
 
     @property
     def path(self) -> tuple[str, ...]:
@@ -204,7 +208,7 @@ class File:
 
     name: Name | None
     items: tuple[Let | Block, ...]
-    span: Span
+    span: Span = NO_SPAN
 
     @property
     def blocks(self) -> list[Block]:
@@ -221,8 +225,25 @@ class File:
         return next((block for block in self.blocks if block.word.text == word), None)
 
 
-def split_call(node: Name | CallNode) -> tuple[Name, tuple[Setting, ...]]:
+Node = Value | Length | Statement | Let | Block
+
+
+def split_call(node: Name | Call) -> tuple[Name, tuple[Setting, ...]]:
     """Returns a call's name and arguments. A bare `int8` is short for `int8()`."""
     if isinstance(node, Name):
         return node, ()
     return node.name, node.arguments
+
+
+def list_children(node: Node) -> Sequence[Node]:
+    """Returns the statements or values directly inside a node, without its own name."""
+    match node:
+        case Block(statements=statements) | Call(arguments=statements):
+            return statements
+        case LinkSetting(values=values) | List(items=values):
+            return values
+        case Schedule(phases):
+            return [child for phase in phases for child in phase if child]
+        case Let(value=value) | Setting(value=value) | StrategySetting(strategy=value):
+            return [value]
+    return []

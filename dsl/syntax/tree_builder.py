@@ -31,7 +31,7 @@ def get_span(child: Child) -> Span:
 def _join_spans(children: Sequence[Child]) -> Span:
     """Returns the span from the first child to the last, or an empty span."""
     if not children:
-        return Span(0, 0)
+        return tree.NO_SPAN
     return get_span(children[0]).to(get_span(children[-1]))
 
 
@@ -100,12 +100,12 @@ class TreeBuilder(Transformer[Token, tree.File]):
         dims = tuple(_to_name(token) for token in tokens if token.type == "NAME")
         return tree.ShardRule(pattern, dims, _join_spans(children))
 
-    def schedule(self, children: list[Child]) -> tree.ScheduleNode:
+    def schedule(self, children: list[Child]) -> tree.Schedule:
         """`X for N steps, then Y`."""
         *phases, last_value = children
         first_value, _ = phases[0]
         span = first_value.span.to(last_value.span)
-        return tree.ScheduleNode((*phases, (last_value, None)), span)
+        return tree.Schedule((*phases, (last_value, None)), span)
 
     def phase(self, children: list[Child]) -> tuple[tree.Value, tree.Length]:
         """`X for N steps, then`."""
@@ -127,21 +127,21 @@ class TreeBuilder(Transformer[Token, tree.File]):
         """A string, without escape sequences."""
         return tree.String(str(children[0])[1:-1], _join_spans(children))
 
-    def name(self, children: list[Child]) -> tree.Name | tree.Boolean | tree.AutoWord:
+    def name(self, children: list[Child]) -> tree.Name | tree.Boolean | tree.Auto:
         """`NAME`, including the literals `true`, `false` and `auto`."""
         word = _to_name(children[0])
         if word.text in ("true", "false"):
             return tree.Boolean(word.text == "true", word.span)
-        return tree.AutoWord(word.span) if word.text == "auto" else word
+        return tree.Auto(word.span) if word.text == "auto" else word
 
-    def call(self, children: list[Child]) -> tree.CallNode:
+    def call(self, children: list[Child]) -> tree.Call:
         """`NAME(arguments)`."""
         name = _to_name(children[0])
-        return tree.CallNode(name, _drop_tokens(children), _join_spans(children))
+        return tree.Call(name, _drop_tokens(children), _join_spans(children))
 
-    def items(self, children: list[Child]) -> tree.ListNode:
+    def items(self, children: list[Child]) -> tree.List:
         """`[value, value]`."""
-        return tree.ListNode(_drop_tokens(children), _join_spans(children))
+        return tree.List(_drop_tokens(children), _join_spans(children))
 
     # An argument of a call has the same syntax and node type as a setting.
     argument = setting

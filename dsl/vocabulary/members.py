@@ -42,11 +42,9 @@ def needs_server(replicas: Replicas) -> bool:
     """
     if isinstance(replicas.redundancy, Coded):
         return True
-    rule_phases = list_phases(replicas.consistency)
-    if any(isinstance(phase.value, STALE_RULES) for phase in rule_phases):
-        return True
-    topology_phases = list_phases(replicas.centralization)
-    return any(isinstance(phase.value, ParameterServer) for phase in topology_phases)
+    phases = (*list_phases(replicas.consistency), *list_phases(replicas.centralization))
+    server_terms = (*STALE_RULES, ParameterServer)
+    return any(isinstance(phase.value, server_terms) for phase in phases)
 
 
 def count_batch_shards(scheme: Scheme) -> int:

@@ -224,9 +224,7 @@ def replace_epochs(scheme: Scheme, steps_per_epoch: float) -> Scheme:
         8
     """
     train = _convert_epochs(scheme.train, steps_per_epoch)
-    if scheme.distill is None:
-        return replace(scheme, train=train)
-    distill = _convert_epochs(scheme.distill, steps_per_epoch)
+    distill = scheme.distill and _convert_epochs(scheme.distill, steps_per_epoch)
     return replace(scheme, train=train, distill=distill)
 
 

@@ -43,7 +43,7 @@ ADASUM_RULES: Terms = (Synchronous, Local)
 MAJORITY_RULES: Terms = (Synchronous,)
 
 
-def exchanges_gradients(centralization: object, rule: object) -> bool:
+def exchanges_gradients(centralization: object, consistency: object) -> bool:
     """Whether an axis exchanges gradients, not parameters.
 
     Example:
@@ -53,26 +53,27 @@ def exchanges_gradients(centralization: object, rule: object) -> bool:
         >>> exchanges_gradients(Gossip(), Synchronous())
         False
     """
-    return isinstance(rule, GRADIENT_RULES) and not isinstance(centralization, Gossip)
+    is_gossip = isinstance(centralization, Gossip)
+    return isinstance(consistency, GRADIENT_RULES) and not is_gossip
 
 
-def is_loose(centralization: object, rule: object) -> bool:
+def is_loose(centralization: object, consistency: object) -> bool:
     """Whether the replicas along an axis may have different parameters after a step."""
-    return isinstance(centralization, Gossip) or isinstance(rule, LOOSE_RULES)
+    return isinstance(centralization, Gossip) or isinstance(consistency, LOOSE_RULES)
 
 
-def is_streaming(rule: object) -> bool:
+def is_streaming(consistency: object) -> bool:
     """Whether a rule uses Streaming DiLoCo's fragments, delay or partial merging."""
-    if not isinstance(rule, Local):
+    if not isinstance(consistency, Local):
         return False
-    return rule.fragments > 1 or rule.delay > 0 or rule.merge > 0
+    return consistency.fragments > 1 or consistency.delay > 0 or consistency.merge > 0
 
 
-def get_exchange_period(centralization: object, rule: object) -> int | None:
+def get_exchange_period(centralization: object, consistency: object) -> int | None:
     """Returns the steps between parameter exchanges, or None if gradients are sent."""
-    if isinstance(rule, Consistency) and type(rule) not in GRADIENT_RULES:
+    if isinstance(consistency, Consistency) and type(consistency) not in GRADIENT_RULES:
         # A rule without an `every` argument exchanges parameters at each step.
-        return int(getattr(rule, "every", 1))
+        return int(getattr(consistency, "every", 1))
     # Gossip mixes parameters even under `Synchronous`.
     return 1 if isinstance(centralization, Gossip) else None
 

@@ -10,8 +10,8 @@ import math
 from fractions import Fraction
 from typing import NamedTuple
 
+from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.wording import did_you_mean
-from diamond.dsl.records import record
 from diamond.dsl.vocabulary.constraints import MAX_INT64, Quantity
 
 _SI_PREFIXES = {"": 1, "k": 1000, "M": 1000**2, "G": 1000**3, "T": 1000**4}
@@ -43,6 +43,7 @@ UNITS: dict[Quantity, dict[str, Fraction]] = {
     },
     "bytes": _BYTE_UNITS,
 }
+QUANTITY_BY_UNIT = {unit: quantity for quantity in UNITS for unit in UNITS[quantity]}
 
 
 class QuantityInfo(NamedTuple):
@@ -76,88 +77,86 @@ QUANTITIES: dict[Quantity, QuantityInfo] = {
 }
 
 
-@record
-class UnitMismatch:
-    """The wording of a diagnostic about a missing, unknown or incompatible unit.
-
-    Attributes:
-        message: A phrase to follow the argument's name, e.g. "needs a unit".
-        expected: Description of the valid values.
-        help: A spelling suggestion, if any.
-    """
-
-    message: str
-    expected: str | None = None
-    help: str | None = None
-
-
-def to_base_unit(
-    value: int | float, unit: str | None, quantity: Quantity | None
-) -> int | float | UnitMismatch:
-    """Converts a number to the base unit of `quantity`.
+def check_unit(
+    unit: str | None, quantity: Quantity | None, subject: str
+) -> Diagnostic | None:
+    """Returns the error for a missing, unknown or incompatible unit, without a span.
 
     Args:
-        value: The numeric literal.
-        unit: The unit written after the literal, or None.
+        unit: The unit written after a number, or None.
         quantity: The expected quantity, or None for a dimensionless number.
+        subject: The argument's description at the start of the message.
+
+    Example:
+        >>> check_unit("ms", "steps", "`every`").message
+        '`every` takes a number of steps, not a time'
+    """
+    info = QUANTITIES[quantity] if quantity else None
+    expected = info.description if info else "a number without a unit"
+    if unit is None:
+        if info is None or info.allows_bare_number:
+            return None
+        return Diagnostic("D027", f"{subject} needs a unit", expected=expected)
+    if unit not in QUANTITY_BY_UNIT:
+        candidates = UNITS[quantity] if quantity else QUANTITY_BY_UNIT
+        help_text = did_you_mean(respell_unit(unit), candidates)
+        message = f"{subject} has an unknown unit `{unit}`"
+        return Diagnostic("D027", message, expected=expected, help=help_text)
+    actual = QUANTITIES[QUANTITY_BY_UNIT[unit]]
+    message = f"{subject} takes {info.noun if info else expected}, not {actual.noun}"
+    return None if actual is info else Diagnostic("D027", message, expected=expected)
+
+
+def to_base_unit(value: int | float, unit: str | None) -> int | float:
+    """Converts a number with a valid unit to the base unit of its quantity.
 
     Returns:
         An int if the converted value is an exact integer, and otherwise the nearest
-        float. A bare number is returned as is. An invalid unit gives a `UnitMismatch`.
+        float. A bare number is returned as is.
 
     Example:
-        >>> (
-        ...     to_base_unit(30, "ms", "seconds"),
-        ...     to_base_unit(1, "Gbit/s", "bits_per_second"),
-        ... )
+        >>> to_base_unit(30, "ms"), to_base_unit(1, "Gbit/s")
         (0.03, 1000000000)
-        >>> to_base_unit(30, "ms", "steps").message
-        'takes a number of steps, not a time'
     """
-    if unit is None:
-        if quantity is None or QUANTITIES[quantity].allows_bare_number:
-            return value
-        return UnitMismatch("needs a unit", QUANTITIES[quantity].description)
-    factor = UNITS[quantity].get(unit) if quantity else None
-    if factor is None:
-        return _explain_mismatch(unit, quantity)
-    if isinstance(value, float) and not math.isfinite(value):
+    if unit is None or not math.isfinite(value):
         return value
-    exact = _to_fraction(value) * factor
     # Beyond 2**53 a double cannot represent all whole numbers.
-    max_integer = MAX_INT64 if isinstance(value, int) else 2**53
-    is_integer = exact.denominator == 1 and abs(exact) <= max_integer
-    return int(exact) if is_integer else _to_float(exact)
+    return _scale(value, UNITS[QUANTITY_BY_UNIT[unit]][unit], max_whole_float=2**53)
 
 
-def _to_fraction(value: int | float) -> Fraction:
-    """Converts via the decimal representation, so that 0.1 becomes exactly 1/10."""
-    return Fraction(value) if isinstance(value, int) else Fraction(repr(value))
+def from_base_unit(
+    value: int | float, quantity: Quantity | None
+) -> tuple[int | float, str | None]:
+    """Returns the `(number, unit)` with the shortest text that parses back exactly.
+
+    Example:
+        >>> from_base_unit(1e9, "bits_per_second"), from_base_unit(5, "steps")
+        ((1, 'Gbit/s'), (5, None))
+    """
+    if quantity is None or QUANTITIES[quantity].allows_bare_number:
+        return value, None
+    numbers = {}
+    for unit, factor in UNITS[quantity].items():
+        # Very large floats stay floats rather than becoming long integer literals.
+        number = _scale(value, 1 / factor, max_whole_float=10**15)
+        # Always print bandwidths in bits, even if `GB/s` would be shorter.
+        if to_base_unit(number, unit) == value and not unit.endswith("B/s"):
+            numbers[unit] = number
+    shortest = min(numbers, key=lambda unit: len(f"{numbers[unit]} {unit}"))
+    return numbers[shortest], shortest
 
 
-def _to_float(exact: Fraction) -> float:
-    """Converts to float. Overflow gives inf, which the range check later rejects."""
+def _scale(value: int | float, factor: Fraction, max_whole_float: int) -> int | float:
+    """Multiplies exactly. A float only gives an int up to `max_whole_float`."""
+    # Convert via the decimal representation, so that 0.1 becomes exactly 1/10.
+    exact = Fraction(str(value)) * factor
+    max_integer = MAX_INT64 if isinstance(value, int) else max_whole_float
+    if exact.denominator == 1 and abs(exact) <= max_integer:
+        return int(exact)
     try:
         return float(exact)
     except OverflowError:
-        return math.inf
-
-
-def _explain_mismatch(unit: str, quantity: Quantity | None) -> UnitMismatch:
-    """Explains whether `unit` is unknown or measures a different quantity."""
-    if quantity is None:
-        noun = expected = "a number without a unit"
-        candidates = [name for names in UNITS.values() for name in names]
-    else:
-        noun = QUANTITIES[quantity].noun
-        expected = QUANTITIES[quantity].description
-        candidates = list(UNITS[quantity])
-    for actual, names in UNITS.items():
-        if unit in names:
-            message = f"takes {noun}, not {QUANTITIES[actual].noun}"
-            return UnitMismatch(message, expected)
-    suggestion = did_you_mean(respell_unit(unit), candidates)
-    return UnitMismatch(f"has an unknown unit `{unit}`", expected, suggestion)
+        return math.inf  # The range check rejects it later.
 
 
 # Common spellings, used for suggestions only. An exact match takes precedence over a
@@ -194,25 +193,3 @@ def respell_unit(unit: str) -> str:
         ['Gbit/s', 'Gbit/s', 'GB/s', 'ms']
     """
     return UNIT_SYNONYMS.get(unit) or UNIT_SYNONYMS.get(unit.lower(), unit)
-
-
-def format_quantity(value: int | float, quantity: Quantity) -> str:
-    """Formats a value in base units as the shortest text that parses back exactly.
-
-    Example:
-        >>> format_quantity(1e9, "bits_per_second"), format_quantity(5e-6, "seconds")
-        ('1 Gbit/s', '5 us')
-    """
-    candidates = []
-    for unit, factor in UNITS[quantity].items():
-        # Always print bandwidths in bits, even if `GB/s` would be shorter.
-        if quantity == "bits_per_second" and "bit" not in unit:
-            continue
-        exact = _to_fraction(value) / factor
-        # Very large floats stay floats rather than becoming long integer literals.
-        max_integer = MAX_INT64 if isinstance(value, int) else 10**15
-        is_integer = exact.denominator == 1 and exact <= max_integer
-        number = int(exact) if is_integer else _to_float(exact)
-        if to_base_unit(number, unit, quantity) == value:  # Must round-trip exactly.
-            candidates.append(f"{number!r} {unit}")
-    return min(candidates, key=len)

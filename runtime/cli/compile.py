@@ -22,6 +22,13 @@ if TYPE_CHECKING:
     from diamond.compiler.program.program import Program
 
 REPRESENTATIONS = ("ast", "scheme", "plan", "jaxpr", "stablehlo", "hlo")
+# Syntax nodes whose name in the output of `--emit ast` differs from their class.
+NODE_NAMES = {
+    "Auto": "AutoWord",
+    "Call": "CallNode",
+    "List": "ListNode",
+    "Schedule": "ScheduleNode",
+}
 
 
 @click.command(
@@ -100,7 +107,8 @@ def _node_to_data(node: Any) -> Any:
         return [_node_to_data(child) for child in node]
     if not dataclasses.is_dataclass(node):
         return node
-    data = {"node": type(node).__name__}
+    name = type(node).__name__
+    data = {"node": NODE_NAMES.get(name, name)}
     for field in dataclasses.fields(node):
         data[field.name] = _node_to_data(getattr(node, field.name))
     return data

@@ -9,12 +9,12 @@ import pytest
 
 from diamond.dsl.diagnostics.codes import read_sections
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.load import diagnose
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import FAMILIES
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.block_forms import BLOCKS
 from docs.generate.language import PLACES, reference
+from tests.dsl.diagnosing import diagnose
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "language.md").read_text(encoding="utf-8")

@@ -142,7 +142,7 @@ def test_the_outermost_axis_comes_first_and_nothing_comes_twice() -> None:
     ]
 
 
-@pytest.mark.parametrize("name", [one.name for one in PRESETS])
+@pytest.mark.parametrize("name", list(PRESETS))
 def test_every_preset_has_a_paper(name: str) -> None:
     assert keys(preset(name, "a"))
 

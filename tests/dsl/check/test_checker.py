@@ -6,7 +6,7 @@ import pytest
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.load import diagnose, load_text
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     Axis,
     Call,
@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary import (
     Train,
     Transformer,
 )
+from tests.dsl.diagnosing import diagnose
 from tests.dsl.unbuilt import without
 
 SKETCH = """

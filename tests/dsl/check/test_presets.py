@@ -11,7 +11,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality import check_legality
-from diamond.dsl.load import diagnose, load_text
+from diamond.dsl.load import load_text
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import (
     Axis,
@@ -23,9 +23,10 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Synchronous,
 )
+from tests.dsl.diagnosing import diagnose
 
 FOLDER = Path(presets.__file__).parents[1] / "presets"
-NAMES = [one.name for one in PRESETS]
+NAMES = list(PRESETS)
 MESH = "mesh { site = 2 }\n"
 # What is said of a preset on an axis of any size, with the default optimizer, `adam`.
 SAID = {"deep_gradient_compression": ["D069"], "streaming_diloco": ["D063"]}

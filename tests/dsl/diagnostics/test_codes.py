@@ -7,7 +7,7 @@ import pytest
 
 from diamond.dsl.diagnostics.codes import read_sections
 from diamond.dsl.diagnostics.source import Source
-from diamond.dsl.load import diagnose
+from tests.dsl.diagnosing import diagnose
 
 ROOT = Path(__file__).parents[3]
 GOLDENS = "\n".join(path.read_text() for path in (ROOT / "tests/broken").glob("*.txt"))

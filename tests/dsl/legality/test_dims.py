@@ -10,9 +10,10 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.parallelism.dims import NamedParameter, check_parameters
-from diamond.dsl.load import diagnose, load_source
+from diamond.dsl.load import load_source
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import Scheme, Shard
+from tests.dsl.diagnosing import diagnose
 
 BROKEN = Path(__file__).parents[2] / "broken"
 TEXT = """\

@@ -11,18 +11,18 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.tree import (
-    AutoWord,
+    Auto,
     Block,
     Boolean,
-    CallNode,
+    Call,
     File,
     Let,
     LinkSetting,
-    ListNode,
+    List,
     Name,
     NameWithUnit,
     Number,
-    ScheduleNode,
+    Schedule,
     Setting,
     StrategySetting,
     String,
@@ -88,14 +88,14 @@ def test_reads_the_whole_language():
 
     def call(word, **arguments):
         pairs = tuple(Setting(name(k), v, NOWHERE) for k, v in arguments.items())
-        return CallNode(name(word), pairs, NOWHERE)
+        return Call(name(word), pairs, NOWHERE)
 
     local = call(
         "local",
         every=number(50, None, "50"),
-        outer=call("nesterov", momentum=AutoWord(NOWHERE)),
+        outer=call("nesterov", momentum=Auto(NOWHERE)),
     )
-    schedule = ScheduleNode(
+    schedule = Schedule(
         (
             (name("synchronous"), number(500, "steps", "500")),
             (local, name("n")),
@@ -106,7 +106,7 @@ def test_reads_the_whole_language():
     )
     strings = (String("a*", NOWHERE), String("b", NOWHERE))
     feedback = Boolean(True, NOWHERE)
-    codec = call("int4", feedback=feedback, exclude=ListNode(strings, NOWHERE))
+    codec = call("int4", feedback=feedback, exclude=List(strings, NOWHERE))
     zero = call("zero", stage=number(3, None, "3"))
     link = (number(1, "Gbit/s", "1"), number(30, "ms", "30"))
     expected = File(
@@ -152,9 +152,9 @@ def test_every_node_has_its_place():
     file, _ = read(text.replace("“”", '""'))
     assert file is not None and isinstance(file.items[0], Let)
     let = file.items[0]
-    assert isinstance(let.value, ScheduleNode)
+    assert isinstance(let.value, Schedule)
     call, length = let.value.phases[0]
-    assert isinstance(call, CallNode) and isinstance(length, Number)
+    assert isinstance(call, Call) and isinstance(length, Number)
     argument = call.arguments[0]
     places = [let, let.name, let.value, call, call.name, argument, argument.value]
     spans = [text[p.span.start : p.span.stop] for p in (*places, length)]

@@ -13,19 +13,19 @@ from diamond.dsl.syntax.printer import (
     format_phase,
 )
 from diamond.dsl.syntax.tree import (
-    AutoWord,
+    Auto,
     Block,
     Boolean,
-    CallNode,
+    Call,
     File,
     Include,
     Let,
     LinkSetting,
-    ListNode,
+    List,
     Name,
     NameWithUnit,
     Number,
-    ScheduleNode,
+    Schedule,
     Setting,
     StrategySetting,
     String,
@@ -77,28 +77,28 @@ measured = st.builds(NameWithUnit, names, names, st.just(NOWHERE))
 lengths = st.one_of(numbers(), names, measured)
 
 
-def calls(values: st.SearchStrategy[Any]) -> st.SearchStrategy[CallNode]:
+def calls(values: st.SearchStrategy[Any]) -> st.SearchStrategy[Call]:
     arguments = st.builds(Setting, names, values, st.just(NOWHERE))
     several = st.lists(arguments, max_size=3).map(tuple)
-    return st.builds(CallNode, names, several, st.just(NOWHERE))
+    return st.builds(Call, names, several, st.just(NOWHERE))
 
 
-def lists(values: st.SearchStrategy[Any]) -> st.SearchStrategy[ListNode]:
-    items = values.filter(lambda value: not isinstance(value, ScheduleNode))
+def lists(values: st.SearchStrategy[Any]) -> st.SearchStrategy[List]:
+    items = values.filter(lambda value: not isinstance(value, Schedule))
     several = st.lists(items, max_size=3).map(tuple)
-    return st.builds(ListNode, several, st.just(NOWHERE))
+    return st.builds(List, several, st.just(NOWHERE))
 
 
 @st.composite
-def schedules(draw: st.DrawFn, values: st.SearchStrategy[Any]) -> ScheduleNode:
-    inner = values.filter(lambda value: not isinstance(value, ScheduleNode))
+def schedules(draw: st.DrawFn, values: st.SearchStrategy[Any]) -> Schedule:
+    inner = values.filter(lambda value: not isinstance(value, Schedule))
     phases = draw(st.lists(st.tuples(inner, lengths), min_size=1, max_size=3))
-    return ScheduleNode((*phases, (draw(inner), None)), NOWHERE)
+    return Schedule((*phases, (draw(inner), None)), NOWHERE)
 
 
-atoms = st.one_of(numbers(), strings, booleans, names, st.just(AutoWord(NOWHERE)))
+atoms = st.one_of(numbers(), strings, booleans, names, st.just(Auto(NOWHERE)))
 values = st.recursive(atoms, lambda v: calls(v) | lists(v) | schedules(v), max_leaves=6)
-terms = values.filter(lambda value: not isinstance(value, ScheduleNode))
+terms = values.filter(lambda value: not isinstance(value, Schedule))
 
 settings = st.builds(Setting, names, values, st.just(NOWHERE))
 links = st.builds(
@@ -158,11 +158,11 @@ class Writer:
         return self.gap() + "\n" + self.gap(lines=True)
 
     def value(self, value: Any) -> str:
-        if isinstance(value, CallNode):
+        if isinstance(value, Call):
             return self.call(value)
-        if isinstance(value, ListNode):
+        if isinstance(value, List):
             return self.items(value)
-        if isinstance(value, ScheduleNode):
+        if isinstance(value, Schedule):
             phases = [
                 self.value(v) + format_phase(v, length).removeprefix(format_node(v))
                 for v, length in value.phases
@@ -177,7 +177,7 @@ class Writer:
             written += f" {self.gap(lines=True)}{part}" if word else part
         return written
 
-    def call(self, call: CallNode) -> str:
+    def call(self, call: Call) -> str:
         arguments = [
             self.gap(lines=True)
             + a.name.text
@@ -192,7 +192,7 @@ class Writer:
         inner = ",".join(arguments) + comma + self.gap(lines=True)
         return f"{call.name.text}{self.gap()}({inner})"
 
-    def items(self, node: ListNode) -> str:
+    def items(self, node: List) -> str:
         items = [
             self.gap(lines=True) + self.value(item) + self.gap(lines=True)
             for item in node.items

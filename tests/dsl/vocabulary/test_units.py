@@ -4,11 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from diamond.dsl.syntax.tree_builder import parse_number
 from diamond.dsl.vocabulary.constraints import Quantity
 from diamond.dsl.vocabulary.units import (
     UNITS,
-    UnitMismatch,
-    format_quantity,
+    check_unit,
+    from_base_unit,
     to_base_unit,
 )
 
@@ -34,7 +35,8 @@ MEASURED: list[Quantity] = ["seconds", "bits_per_second", "bytes"]
     ],
 )
 def test_conversion(value: float, unit: str, wanted: Quantity, base: float) -> None:
-    assert to_base_unit(value, unit, wanted) == base
+    assert check_unit(unit, wanted, "it") is None
+    assert to_base_unit(value, unit) == base
 
 
 @pytest.mark.parametrize(
@@ -49,20 +51,22 @@ def test_conversion(value: float, unit: str, wanted: Quantity, base: float) -> N
     ],
 )
 def test_misfits(unit: str, wanted: Quantity, message: str, help: str | None) -> None:
-    misfit = to_base_unit(1, unit, wanted)
-    assert isinstance(misfit, UnitMismatch)
+    misfit = check_unit(unit, wanted, "it")
+    assert misfit is not None
     assert misfit.message.endswith(message)
     assert misfit.help == help
 
 
 @given(st.floats(0, 1e300) | st.integers(0, 2**63 - 1), st.sampled_from(MEASURED))
 def test_written_values_read_back(value: float, unit: Quantity) -> None:
-    number, _, name = format_quantity(value, unit).partition(" ")
-    count = float(number) if set(number) & set(".e") else int(number)
-    assert to_base_unit(count, name, unit) == value
+    number, name = from_base_unit(value, unit)
+    assert check_unit(name, unit, "it") is None
+    assert to_base_unit(parse_number(str(number)), name) == value
 
 
 @given(st.floats(allow_infinity=True), st.sampled_from(["Gbit/s", "ns", "GiB", None]))
 def test_no_number_is_a_surprise(value: float, unit: str | None) -> None:
+    assert isinstance(to_base_unit(value, unit), int | float)
     for wanted in UNITS:
-        assert isinstance(to_base_unit(value, unit, wanted), int | float | UnitMismatch)
+        error = check_unit(unit, wanted, "it")
+        assert error is None or error.code == "D027"
