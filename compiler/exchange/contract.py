@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.wire import Wire
@@ -50,7 +51,7 @@ class Codec(NamedTuple):
     Attributes:
         encode: `(vector[n], key) -> payload`, a pytree of arrays whose leading dims are
             proportional to n, so that it can be split into chunks like the vector. Only
-            stochastic codecs use the `uint32[]` key.
+            stochastic codecs need the `uint32[]` key; others may get None.
         decode: `(payload, dtype) -> vector[n]`.
         block: Number of values encoded together. It must divide n.
         equation: Definition of C(v) = decode(encode(v)), for display.
@@ -59,13 +60,13 @@ class Codec(NamedTuple):
         is_random: Whether the encoding depends on the key.
         skip_reason: Maps a tensor's shape to the reason for sending it uncompressed, or
             to None if it should be compressed.
-        round_trip: Optional fast path for C(v), called like `encode`. When XLA fuses
+        round_trip: Optional fast path for a deterministic C(v). When XLA fuses
             packing with unpacking, it repacks each byte once per code.
         with_counts: Specializes the codec for zero-padded blocks, given the number of
             real values in each, `int32[n / block]`. None if padding has no effect.
     """
 
-    encode: Callable[[jax.Array, jax.Array], Payload]
+    encode: Callable[[jax.Array, jax.Array | None], Payload]
     decode: Callable[[Payload, DTypeLike], jax.Array]
     block: int
     equation: str
@@ -73,7 +74,7 @@ class Codec(NamedTuple):
     is_exact: bool = False
     is_random: bool = False
     skip_reason: Callable[[Shape], str | None] = lambda shape: None
-    round_trip: Callable[[jax.Array, jax.Array], jax.Array] | None = None
+    round_trip: Callable[[jax.Array], jax.Array] | None = None
     with_counts: Callable[[jax.Array], "Codec"] | None = None
 
 
@@ -211,11 +212,12 @@ class Rule(NamedTuple):
 
     Attributes:
         subject: "gradients" (before the optimizer) or "parameters" (after it).
-        every: Number of steps between exchanges.
         init: `(params, mean_template) -> state` for one device.
-        contribute: `(values, old_params, state) -> leaves` to be averaged.
         apply_mean: `(values, mean, old_params, state) -> (values, state)`.
         equations: The rule in symbols, with the mean written as `mean[...]`.
+        every: Number of steps between exchanges.
+        contribute: `(values, old_params, state) -> leaves` to be averaged. By default
+            these are the values themselves.
         begin: `(params, state) -> state`, called when a schedule activates the rule.
         reset_anchor: `(params, state) -> state`, called after all exchanges of a step
             to record the point from which the next displacement is measured.
@@ -233,11 +235,11 @@ class Rule(NamedTuple):
     """
 
     subject: Subject
-    every: int
     init: Callable[[Leaves, Leaves], State]
-    contribute: Callable[[Leaves, Leaves, State], Leaves]
     apply_mean: Callable[[Leaves, Leaves, Leaves, State], tuple[Leaves, State]]
     equations: tuple[str, ...]
+    every: int = 1
+    contribute: Callable[[Leaves, Leaves, State], Leaves] = _keep_values
     begin: Callable[[Leaves, State], State] = keep_state
     reset_anchor: Callable[[Leaves, State], State] = keep_state
     on_outer_move: Callable[[State], State] = lambda state: state
@@ -248,6 +250,17 @@ class Rule(NamedTuple):
     optimizer_state: OptimizerStatePolicy = "keep"
     correct_gradients: Callable[[Leaves, Leaves, State], Leaves] = _keep_values
     correct_params: Callable[[Leaves, State], Leaves] = _keep_values
+
+
+class OuterMomentum(NamedTuple):
+    """An outer optimizer's momentum buffer, a pytree shaped like the parameters."""
+
+    momentum: Tree
+
+
+def init_momentum(params: Tree) -> OuterMomentum:
+    """Returns a momentum buffer of zeros."""
+    return OuterMomentum(jax.tree.map(jnp.zeros_like, params))
 
 
 class OuterOptimizer(NamedTuple):

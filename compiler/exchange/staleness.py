@@ -21,6 +21,7 @@ import jax.numpy as jnp
 from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import Stream, make_key, uniform
+from diamond.dsl.vocabulary import Delays
 
 
 class Versions(NamedTuple):
@@ -88,11 +89,9 @@ def make_stale_rule(
     """
     return Rule(
         subject="gradients",
-        every=1,
         init=lambda params, mean: init_versions(params, depth),
         begin=lambda params, state: init_versions(params, depth),
         view=view,
-        contribute=lambda gradients, params, state: gradients,
         # `params` precede this step's update, so they have age 1 at the next step.
         apply_mean=lambda _, mean, params, state: (mean, push_version(params, state)),
         equations=equations,
@@ -114,38 +113,30 @@ class DelayDistribution(NamedTuple):
 
     def sample(self, clock: jax.Array, wire: Wire) -> jax.Array:
         """Samples this replica's `int32[]` delay at `clock`, inside `shard_map`."""
-        seed = wire.derive_seed(Stream.REPLICA_DELAYS, seed=self.seed)
+        seed = wire._replace(seed=self.seed).derive_seed(Stream.REPLICA_DELAYS)
         quantile = uniform(make_key(seed, clock, wire.rank()), 1)
         is_reached = jnp.asarray(self.thresholds, jnp.float32) <= quantile
         return is_reached.sum(dtype=jnp.int32)
 
 
-def make_delay_distribution(
-    *, distribution: str, mean: float, seed: int, bound: int
-) -> DelayDistribution:
+def make_delay_distribution(delays: Delays, bound: int) -> DelayDistribution:
     """Builds a distribution over delays of at most `bound` steps.
 
     Args:
-        distribution: "uniform" over 0 .. round(2 mean), "constant" at round(mean), or
-            "geometric" with P(delay > k) = (mean / (1 + mean))^(k + 1).
-        mean: Mean delay in steps, before truncation.
-        seed: Seed for sampling.
+        delays: Seed, mean before truncation, and kind of distribution: "uniform" over
+            0 .. round(2 mean), "constant" at round(mean), or "geometric" with
+            P(delay > k) = (mean / (1 + mean))^(k + 1).
         bound: Maximum delay in steps.
 
     Example:
-        >>> make_delay_distribution(
-        ...     distribution="uniform", mean=1.0, seed=0, bound=4
-        ... ).thresholds
+        >>> make_delay_distribution(Delays("uniform", mean=1.0), 4).thresholds
         (0.3333333333333333, 0.6666666666666666)
-        >>> make_delay_distribution(
-        ...     distribution="geometric", mean=1.0, seed=0, bound=3
-        ... ).thresholds
+        >>> make_delay_distribution(Delays("geometric", mean=1.0), 3).thresholds
         (0.5, 0.75, 0.875)
-        >>> make_delay_distribution(
-        ...     distribution="constant", mean=3.0, seed=0, bound=2
-        ... ).thresholds
+        >>> make_delay_distribution(Delays("constant", mean=3.0), 2).thresholds
         (0.0, 0.0)
     """
+    distribution, mean = delays.distribution, delays.mean
     description = f"{distribution}, mean {mean:g}, cut off at {bound}"
     if distribution == "geometric":
         ratio = mean / (1 + mean)
@@ -156,4 +147,4 @@ def make_delay_distribution(
     else:
         cdf = [0.0] * round(mean)
     # Truncating the CDF moves the probability of all longer delays onto `bound`.
-    return DelayDistribution(tuple(cdf[:bound]), seed, description)
+    return DelayDistribution(tuple(cdf[:bound]), delays.seed, description)

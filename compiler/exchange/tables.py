@@ -10,15 +10,14 @@ To add an algorithm, write its module and add one row here; see
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import fields
 from typing import Any, TypeVar
 
 from diamond.compiler.exchange.centralization.adasum import adasum
 from diamond.compiler.exchange.centralization.allreduce import allreduce
 from diamond.compiler.exchange.centralization.gossip import gossip
 from diamond.compiler.exchange.centralization.majority import majority
-from diamond.compiler.exchange.centralization.parameter_server import (
-    parameter_server,
-)
+from diamond.compiler.exchange.centralization.parameter_server import parameter_server
 from diamond.compiler.exchange.compression.cast import cast
 from diamond.compiler.exchange.compression.dgc import dgc
 from diamond.compiler.exchange.compression.gradiveq import gradiveq
@@ -67,7 +66,6 @@ from diamond.compiler.exchange.payloads.uncompressed import (
     skip_vectors,
 )
 from diamond.compiler.exchange.staleness import (
-    DelayDistribution,
     make_delay_distribution,
 )
 from diamond.compiler.plan import TensorSpec
@@ -75,34 +73,42 @@ from diamond.compiler.random_bits import Stream
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
 from diamond.dsl.vocabulary.tables import check_implementations
-from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS, VECTOR_CODECS, is_streaming
+from diamond.dsl.vocabulary.traits import (
+    BLOCKWISE_CODECS,
+    VECTOR_CODECS,
+    get_exchange_period,
+    is_streaming,
+)
 
+T = TypeVar("T")
 Encoder = TypeVar("Encoder", Codec, Compressor)
 
 
 def _make_allreduce(
-    term: Any, compression: Compression, context: ExchangeContext
+    config: Any, compression: Compression, context: ExchangeContext
 ) -> Mixer:
-    if term.reduce == "adasum":
+    if config.reduce == "adasum":
         stacked = frozenset(i for i, t in enumerate(context.tensors) if t.is_stacked)
         return adasum(
             wire=context.wire,
             sharding_axes=context.sharding_axes,
             stacked_indices=stacked,
         )
-    if term.reduce == "majority":
+    if config.reduce == "majority":
         # Voting works for any shape, so only the `exclude` patterns exempt tensors.
         reasons = find_uncompressed(context.tensors, none(), _get_exclude(compression))
         return majority(wire=context.wire, uncompressed=frozenset(reasons))
     return allreduce(
         wire=context.wire,
         compressor=make_compressor(compression, context),
-        algorithm=term.algorithm,
+        algorithm=config.algorithm,
     )
 
 
 def _make_server(
-    term: vocabulary.ParameterServer, compression: Compression, context: ExchangeContext
+    config: vocabulary.ParameterServer,
+    compression: Compression,
+    context: ExchangeContext,
 ) -> Mixer:
     # The shard layout is fixed for the run, so it must suit every scheduled codec.
     schedule = context.all_compressions or (compression,)
@@ -113,126 +119,115 @@ def _make_server(
         codec=make_codec(compression),
         groups=group_leaves(blocks, uncompressed, len(context.tensors)),
         uncompressed=find_exempt_leaves(compression, context.tensors),
-        num_owners=term.shards or context.wire.size,
-        num_late=term.backup,
+        num_owners=config.shards or context.wire.size,
+        num_stragglers=config.backup,
     )
 
 
 def _make_local(
-    term: Any, context: ExchangeContext, is_exact: bool, has_anchor: bool
+    config: Any, context: ExchangeContext, is_exact: bool, has_anchor: bool
 ) -> Rule:
     """Builds plain local SGD, or Streaming DiLoCo if any streaming option is set."""
-    outer = OUTERS[type(term.outer)](term.outer, context)
-    if is_streaming(term):
+    outer = _look_up(OUTERS, config.outer)(config.outer, context)
+    if is_streaming(config):
         return streaming(
-            every=term.every,
+            every=config.every,
             outer=outer,
-            delay=term.delay,
-            merge=term.merge,
-            progress=term.progress,
+            delay=config.delay,
+            merge=config.merge,
+            progress=config.progress,
         )
     correction = NO_CORRECTION
-    if term.correction is not None:
-        correction = CORRECTIONS[type(term.correction)](term.correction, term)
+    if config.correction is not None:
+        correction = _look_up(CORRECTIONS, config.correction)(config.correction, config)
     return local(
-        every=term.every,
+        every=config.every,
         outer=outer,
         is_exact=is_exact,
         has_anchor=has_anchor,
-        optimizer_state=term.state,
+        optimizer_state=config.state,
         correction=correction,
     )
 
 
-# Blockwise encodings, which do not depend on how the payloads are communicated.
-CODECS: dict[type, Callable[[Any], Codec]] = {
-    vocabulary.NoCompression: lambda term: none(),
-    vocabulary.Cast: lambda term: cast(to=term.to, feedback=term.feedback),
-    vocabulary.Int8: lambda term: int8(block=term.block, feedback=term.feedback),
-    vocabulary.Int4: lambda term: int4(block=term.block, feedback=term.feedback),
-    vocabulary.Qsgd: lambda term: qsgd(bits=term.bits, bucket=term.bucket),
-    vocabulary.Sign: lambda term: sign(block=term.block, feedback=term.feedback),
+# Blockwise encodings, which do not depend on how the payloads are communicated. Each
+# factory takes the term's arguments as keywords.
+CODECS: dict[type, Callable[..., Codec]] = {
+    vocabulary.NoCompression: none,
+    vocabulary.Cast: cast,
+    vocabulary.Int8: int8,
+    vocabulary.Int4: int4,
+    vocabulary.Qsgd: qsgd,
+    vocabulary.Sign: sign,
 }
 # Methods that run their own collectives, and so work only with `allreduce`.
 COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
-    vocabulary.TopK: lambda term, context: topk(
-        density=term.density, feedback=term.feedback
+    vocabulary.TopK: lambda config, context: topk(**_to_kwargs(config)),
+    vocabulary.RandomK: lambda config, context: randomk(**_to_kwargs(config)),
+    vocabulary.Dgc: lambda config, context: dgc(
+        density=config.density, momentum=config.momentum
     ),
-    vocabulary.RandomK: lambda term, context: randomk(
-        density=term.density, feedback=term.feedback
-    ),
-    vocabulary.Dgc: lambda term, context: dgc(
-        density=term.density, momentum=term.momentum
-    ),
-    vocabulary.PowerSgd: lambda term, context: powersgd(
-        rank=term.rank,
-        feedback=term.feedback,
+    vocabulary.PowerSgd: lambda config, context: powersgd(
+        rank=config.rank,
+        feedback=config.feedback,
         seed=context.wire.derive_shared_seed(Stream.FACTORS),
     ),
-    vocabulary.Ternary: lambda term, context: ternary(
-        clip=term.clip, num_members=context.wire.size
+    vocabulary.Ternary: lambda config, context: ternary(
+        **_to_kwargs(config), num_members=context.wire.size
     ),
     # The planner splits `onebit` into two stages, the second with `start = 0`.
-    vocabulary.OneBit: lambda term, context: onebit(
-        is_warmup=term.start > 0, adam=context.adam, num_members=context.wire.size
+    vocabulary.OneBit: lambda config, context: onebit(
+        is_warmup=config.start > 0, adam=context.adam, num_members=context.wire.size
     ),
-    vocabulary.Gradiveq: lambda term, context: gradiveq(
-        slice=term.slice,
-        keep=term.keep,
-        every=term.every,
-        feedback=term.feedback,
-        seed=context.wire.derive_shared_seed(Stream.BASES),
+    vocabulary.Gradiveq: lambda config, context: gradiveq(
+        **_to_kwargs(config), seed=context.wire.derive_shared_seed(Stream.BASES)
     ),
 }
 MIXERS: dict[type, Callable[[Any, Any, ExchangeContext], Mixer]] = {
     vocabulary.AllReduce: _make_allreduce,
     vocabulary.ParameterServer: _make_server,
-    vocabulary.Gossip: lambda term, compression, context: gossip(
+    vocabulary.Gossip: lambda config, compression, context: gossip(
         wire=context.wire,
         codec=make_codec(compression),
         uncompressed=find_exempt_leaves(compression, context.tensors),
-        topology=term.topology,
-        push_sum=term.push_sum,
+        topology=config.topology,
+        push_sum=config.push_sum,
     ),
 }
 OUTERS: dict[type, Callable[[Any, ExchangeContext], OuterOptimizer]] = {
-    vocabulary.Average: lambda term, context: average(),
-    vocabulary.Nesterov: lambda term, context: nesterov(
-        lr=term.lr, momentum=term.momentum
-    ),
-    vocabulary.SlowMo: lambda term, context: slowmo(lr=term.lr, momentum=term.momentum),
-    vocabulary.Bmuf: lambda term, context: bmuf(
-        lr=term.lr,
-        momentum=term.momentum,
-        nesterov=term.nesterov,
-        num_replicas=context.wire.size,
+    vocabulary.Average: lambda config, context: average(),
+    vocabulary.Nesterov: lambda config, context: nesterov(**_to_kwargs(config)),
+    vocabulary.SlowMo: lambda config, context: slowmo(**_to_kwargs(config)),
+    vocabulary.Bmuf: lambda config, context: bmuf(
+        **_to_kwargs(config), num_replicas=context.wire.size
     ),
 }
 CORRECTIONS: dict[type, Callable[[Any, vocabulary.Local], DriftCorrection]] = {
-    vocabulary.Scaffold: lambda term, rule: scaffold(every=rule.every),
-    vocabulary.Proximal: lambda term, rule: proximal(mu=term.mu),
+    vocabulary.Scaffold: lambda config, rule: scaffold(every=rule.every),
+    vocabulary.Proximal: lambda config, rule: proximal(**_to_kwargs(config)),
 }
 # `local` also depends on the compression, so `make_rule` builds it separately.
 RULES: dict[type, Callable[[Any, ExchangeContext], Rule]] = {
-    vocabulary.Synchronous: lambda term, context: synchronous(),
-    vocabulary.Pipelined: lambda term, context: pipelined(delay=term.delay),
-    vocabulary.StaleSynchronous: lambda term, context: stale_synchronous(
-        distribution=_make_delays(term.delays, term.bound), wire=context.wire
-    ),
-    vocabulary.Asynchronous: lambda term, context: asynchronous(
-        max_staleness=term.max_staleness,
-        compensation=term.compensation,
-        strength=term.strength,
-        distribution=_make_delays(term.delays, term.max_staleness),
+    vocabulary.Synchronous: lambda config, context: synchronous(),
+    vocabulary.Pipelined: lambda config, context: pipelined(**_to_kwargs(config)),
+    vocabulary.StaleSynchronous: lambda config, context: stale_synchronous(
+        distribution=make_delay_distribution(config.delays, config.bound),
         wire=context.wire,
     ),
-    vocabulary.Hogwild: lambda term, context: hogwild(
-        max_staleness=term.max_staleness,
+    vocabulary.Asynchronous: lambda config, context: asynchronous(
+        max_staleness=config.max_staleness,
+        compensation=config.compensation,
+        strength=config.strength,
+        distribution=make_delay_distribution(config.delays, config.max_staleness),
+        wire=context.wire,
+    ),
+    vocabulary.Hogwild: lambda config, context: hogwild(
+        **_to_kwargs(config),
         wire=context.wire,
         global_positions=context.global_positions,
     ),
-    vocabulary.Elastic: lambda term, context: elastic(
-        every=term.every, rho=term.rho, wire=context.wire
+    vocabulary.Elastic: lambda config, context: elastic(
+        **_to_kwargs(config), wire=context.wire
     ),
 }
 
@@ -250,33 +245,35 @@ assert set(BLOCKWISE_CODECS) <= set(CODECS), (
 )
 
 
-def make_codec(term: object) -> Codec:
+def make_codec(config: object) -> Codec:
     """Builds the codec for a blockwise compression term.
 
     Example:
         >>> make_codec(vocabulary.Int8(block=64)).block
         64
     """
-    return _exempt_vectors(CODECS[type(term)](term), term)
+    return _exempt_vectors(_look_up(CODECS, config)(**_to_kwargs(config)), config)
 
 
-def make_compressor(term: Compression, context: ExchangeContext) -> Compressor:
+def make_compressor(config: Compression, context: ExchangeContext) -> Compressor:
     """Builds the compressor for any compression term.
 
     Tensors that match the term's `exclude` patterns, or whose shape the algorithm
     skips, are averaged uncompressed.
     """
-    if type(term) in CODECS:
-        compressor = compressed_mean(make_codec(term), context.wire.size)
+    if type(config) in CODECS:
+        compressor = compressed_mean(make_codec(config), context.wire.size)
     else:
-        compressor = _exempt_vectors(COMPRESSORS[type(term)](term, context), term)
-    reasons = find_uncompressed(context.tensors, compressor, _get_exclude(term))
+        compressor = _exempt_vectors(
+            _look_up(COMPRESSORS, config)(config, context), config
+        )
+    reasons = find_uncompressed(context.tensors, compressor, _get_exclude(config))
     return exempt_leaves(compressor, reasons, len(context.tensors))
 
 
-def _exempt_vectors(codec: Encoder, term: object) -> Encoder:
+def _exempt_vectors(codec: Encoder, config: object) -> Encoder:
     """Makes a codec or compressor skip vectors, unless it `encodes_vectors`."""
-    if isinstance(term, VECTOR_CODECS):
+    if isinstance(config, VECTOR_CODECS):
         return codec
     return codec._replace(
         skip_reason=lambda shape: skip_vectors(shape) or codec.skip_reason(shape)
@@ -287,7 +284,7 @@ def make_mixer(
     centralization: Centralization, compression: Compression, context: ExchangeContext
 ) -> Mixer:
     """Builds the communication of an exchange: all-reduce, server or gossip."""
-    return MIXERS[type(centralization)](centralization, compression, context)
+    return _look_up(MIXERS, centralization)(centralization, compression, context)
 
 
 def make_rule(
@@ -311,11 +308,11 @@ def make_rule(
             if it averages directly, because another phase of the run needs them.
     """
     if isinstance(centralization, vocabulary.Gossip):
-        every = consistency.every if isinstance(consistency, vocabulary.Local) else 1
+        every = get_exchange_period(centralization, consistency) or 1
         return average_parameters(every=every)
     if isinstance(consistency, vocabulary.Local):
         return _make_local(consistency, context, is_exact, has_anchor)
-    return RULES[type(consistency)](consistency, context)
+    return _look_up(RULES, consistency)(consistency, context)
 
 
 def can_average_directly(
@@ -336,17 +333,29 @@ def can_average_directly(
 
 
 def find_exempt_leaves(
-    term: Compression, tensors: Sequence[TensorSpec]
+    config: Compression, tensors: Sequence[TensorSpec]
 ) -> frozenset[int]:
     """Returns the indices of the leaves that the term excludes or its codec skips."""
-    return frozenset(find_uncompressed(tensors, make_codec(term), _get_exclude(term)))
-
-
-def _get_exclude(term: Compression) -> tuple[str, ...]:
-    return getattr(term, "exclude", ())
-
-
-def _make_delays(term: vocabulary.Delays, bound: int) -> DelayDistribution:
-    return make_delay_distribution(
-        distribution=term.distribution, mean=term.mean, seed=term.seed, bound=bound
+    return frozenset(
+        find_uncompressed(tensors, make_codec(config), _get_exclude(config))
     )
+
+
+def _look_up(table: dict[type, T], config: object) -> T:
+    """Returns a table's factory for `config`, or raises a ValueError if it has none."""
+    if type(config) not in table:
+        supported = ", ".join(cls.__name__ for cls in table)
+        raise ValueError(
+            f"{config!r} has no row in the table {_LOCATION} that lists {supported}"
+        )
+    return table[type(config)]
+
+
+def _to_kwargs(config: Any) -> dict[str, Any]:
+    """Returns a term's arguments, without `exclude`, which this module applies."""
+    names = [field.name for field in fields(config) if field.name != "exclude"]
+    return {name: getattr(config, name) for name in names}
+
+
+def _get_exclude(config: Compression) -> tuple[str, ...]:
+    return getattr(config, "exclude", ())

@@ -87,9 +87,7 @@ class Wire(NamedTuple):
             lambda leaf: leaf * jnp.asarray(factors, leaf.dtype)[self.rank()], values
         )
 
-    def derive_seed(
-        self, stream: Stream, *, seed: int | None = None
-    ) -> int | jax.Array:
+    def derive_seed(self, stream: Stream) -> int | jax.Array:
         """Derives the seed of a random stream, shared by the members of this axis.
 
         The seed differs along outer axes, so rounding errors there are independent and
@@ -98,19 +96,15 @@ class Wire(NamedTuple):
 
         Args:
             stream: Purpose of the random numbers.
-            seed: Overrides the seed of the run, if given.
 
         Example:
             >>> wire = mesh_wire("host", 2, seed=3)
-            >>> wire.derive_seed(Stream.BASES) == wire.derive_seed(Stream.BASES, seed=4)
+            >>> wire.derive_seed(Stream.BASES) == wire.derive_seed(Stream.INDICES)
             False
         """
-        if seed is None:
-            seed = self.seed
-        words = (stream, self._axis_hash, seed)
         if self.outer_rank is None:
-            return make_seed(*words, 0)
-        return fold_in(make_seed(*words), self.outer_rank())
+            return self.derive_shared_seed(stream)
+        return fold_in(make_seed(stream, self._axis_hash, self.seed), self.outer_rank())
 
     def derive_shared_seed(self, stream: Stream) -> int:
         """Derives a static seed that is the same on every device of the mesh."""

@@ -81,7 +81,6 @@ class PendingStep(NamedTuple):
 class _GroupStep(NamedTuple):
     """A step specialized to one group."""
 
-    plan: Plan
     halves: StepHalves
     mixer_shapes: Tree  # shapes and shardings of `State.mixers`, the codecs' state
 
@@ -191,7 +190,7 @@ class Island:
         if not uses_outermost_axis(self._plan, find_due_exchanges(self._plan, step)):
             group, communicate = self.full_group, None
         # Use the group's plan, since fewer members have a shorter gossip cycle.
-        due = find_due_exchanges(self._get_group_step(group).plan, step)
+        due = find_due_exchanges(self._get_group_step(group).halves.context.plan, step)
         arrays, metrics = self._run_remaining_halves(pending, due, group, communicate)
         average, averager = state.average, self.program.executables.average
         if averager is not None:
@@ -204,7 +203,7 @@ class Island:
         due_sets: dict[Hashable, Sequence[DueExchanges]] = {}
         for group in groups:
             loopback = partial(_loop_back, len(group))
-            plan = self._get_group_step(group).plan
+            plan = self._get_group_step(group).halves.context.plan
             # Finding the distinct steps scans the whole run. Groups can share the scan
             # unless their cycles of message patterns differ, as they may in gossip.
             cycles = tuple((e.name, e.cycle) for e in plan.exchanges)
@@ -277,9 +276,7 @@ class Island:
     def _get_group_step(self, group: Group) -> _GroupStep:
         """Returns the step specialized to `group`, planning it on first use."""
         if group == self.full_group:
-            return _GroupStep(
-                self._plan, self._halves, self.program.executables.arrays.mixers
-            )
+            return _GroupStep(self._halves, self.program.executables.arrays.mixers)
         program, exchanges = self.program, self._halves.context.exchanges
         # Groups of equal size share a step, unless the mean weights ranks unequally.
         key = group if any(bound.wire.weights for bound in exchanges) else len(group)
@@ -294,7 +291,7 @@ class Island:
             shapes = Lowering(halves.context).abstract_state()
             specs = halves.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
-            self._group_steps[key] = _GroupStep(plan, halves, mixers)
+            self._group_steps[key] = _GroupStep(halves, mixers)
         return self._group_steps[key]
 
     def _resize_batch(self, num_members: int) -> BatchShapes:

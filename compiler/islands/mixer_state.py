@@ -19,7 +19,7 @@ def advance_round_counters(state: State, num_skipped: int) -> State:
 
     Example:
         >>> advance_round_counters(FeedbackState(0.5, None, num_rounds=3), 2)
-        FeedbackState(worker=0.5, server=None, num_rounds=5)
+        FeedbackState(residual=0.5, chunk_residual=None, num_rounds=5)
     """
     return jax.tree.map_with_path(
         lambda path, leaf: leaf + num_skipped if path[-1] == _COUNTER_KEY else leaf,
@@ -32,37 +32,38 @@ def fold_residuals(
 ) -> State:
     """Adapts the error feedback in a mixer's state to a change of group size.
 
-    In a two-phase compressed mean, each member keeps a `worker` residual for the vector
-    it sends and a `server` residual for the chunk it averages. Chunk boundaries depend
-    on the group size, so the server residual is folded into the worker residual,
-    through which the next mean still compensates for it.
+    In a two-phase compressed mean, each member keeps a residual for the vector it sends
+    and another for the chunk it averages. Chunk boundaries depend on the group size, so
+    the second is folded into the first, through which the next mean compensates for it.
 
     Args:
         state: The mixer's state, before or after a step in an incomplete group.
         new_shapes: Shapes and shardings that the state should have afterwards.
-        chunk_index: The chunk that the server residual currently belongs to.
+        chunk_index: The chunk that `chunk_residual` currently belongs to.
         group_size: Number of members in the incomplete group.
     """
 
     def has_residuals(node: object) -> bool:
-        return isinstance(node, FeedbackState) and node.worker is not None
+        return isinstance(node, FeedbackState) and node.residual is not None
 
     def fold(node: State, target: State) -> State:
         if not has_residuals(node):
             return node
         # The vector is padded to whole chunks, so its length changes, too.
-        *device_dims, new_length = target.worker.shape
-        old_length = node.worker.shape[-1]
+        *device_dims, new_length = target.residual.shape
+        old_length = node.residual.shape[-1]
         shape = (*device_dims, max(old_length, new_length))
-        worker = np.zeros(shape, target.worker.dtype)
-        worker[..., :old_length] = node.worker
-        if node.server is not None:
-            chunk_length = node.server.shape[-1]
+        residual = np.zeros(shape, target.residual.dtype)
+        residual[..., :old_length] = node.residual
+        if node.chunk_residual is not None:
+            chunk_length = node.chunk_residual.shape[-1]
             chunk = slice(chunk_index * chunk_length, (chunk_index + 1) * chunk_length)
             # The factor offsets the division in the mean over members.
-            worker[..., chunk] += group_size * np.asarray(node.server)
-        server = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), target.server)
-        residuals = {"worker": worker[..., :new_length], "server": server}
-        return node._replace(**jax.device_put(residuals, target.worker.sharding))
+            residual[..., chunk] += group_size * np.asarray(node.chunk_residual)
+        zeros = jax.tree.map(
+            lambda x: np.zeros(x.shape, x.dtype), target.chunk_residual
+        )
+        residuals = {"residual": residual[..., :new_length], "chunk_residual": zeros}
+        return node._replace(**jax.device_put(residuals, target.residual.sharding))
 
     return jax.tree.map(fold, state, new_shapes, is_leaf=has_residuals)

@@ -100,8 +100,10 @@ def make_update(
     """
     replicas = members.find_outer_replicas(scheme)
     num_members = scheme.mesh[0].size
-    rule = replicas.consistency
-    update_scale = 1 / num_members if isinstance(rule, members.STALE_RULES) else 1.0
+    consistency = replicas.consistency
+    update_scale = (
+        1 / num_members if isinstance(consistency, members.STALE_RULES) else 1.0
+    )
     has_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = with_clipping(task.optimizer, scheme.train.clip, (), has_gradient)
     rank_weights = np.ones(num_members)
@@ -128,8 +130,10 @@ def make_update(
         gradients, pushed_variables = [], []
         for push in pushes:
             gradient, variables = wire_format.decode(push.arrays)
-            if isinstance(rule, Asynchronous):
-                gradient = _compensate_staleness(gradient, param_leaves, push, rule)
+            if isinstance(consistency, Asynchronous):
+                gradient = _compensate_staleness(
+                    gradient, param_leaves, push, consistency
+                )
             gradients.append(weigh(gradient, push.rank))
             pushed_variables.append(variables)
         mean = jax.tree.map(lambda *leaves: sum(leaves) / len(pushes), *gradients)
@@ -154,15 +158,15 @@ def make_update(
 
 
 def _compensate_staleness(
-    gradients: Leaves, params: Leaves, push: Push, rule: Asynchronous
+    gradients: Leaves, params: Leaves, push: Push, consistency: Asynchronous
 ) -> Leaves:
     """Corrects a gradient for the updates made since its parameters were pulled."""
-    if rule.compensation == "damped":
+    if consistency.compensation == "damped":
         return [g / jnp.maximum(push.staleness, 1).astype(g.dtype) for g in gradients]
-    if rule.compensation == "dc":
+    if consistency.compensation == "dc":
         # DC-ASGD: a Taylor step, with g * g in place of the Hessian.
         return [
-            g + rule.strength * g * g * (params[i] - push.pulled[i])
+            g + consistency.strength * g * g * (params[i] - push.pulled[i])
             for i, g in enumerate(gradients)
         ]
     return gradients

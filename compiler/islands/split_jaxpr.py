@@ -17,7 +17,7 @@ the remaining axes, and so is sent only once for all of their devices.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -26,6 +26,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import get_compiler_options, iter_inner_jaxprs, run_jaxpr
+from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.islands.collectives import Array, Contribution
 from diamond.compiler.plan import CollectiveKind
 from diamond.compiler.step.state import add_dims, drop_dims
@@ -51,18 +52,17 @@ class Segment(NamedTuple):
 
     Attributes:
         run: Maps the values of `inputs` to the values of `live_outputs + operands`.
-            The final segment returns the jaxpr's outputs instead.
         inputs: Variables that the segment reads but does not define.
         live_outputs: Variables defined here and needed by later segments.
-        operands: Distinct inputs of `collectives`.
+        operands: The single input of each of `collectives`.
         collectives: Collective equations to perform after the segment.
     """
 
     run: Callable[..., Sequence[jax.Array]]
     inputs: Sequence[Var]
-    live_outputs: Sequence[Var] = ()
-    operands: Sequence[Var] = ()
-    collectives: Sequence[JaxprEqn] = ()
+    live_outputs: Sequence[Var]
+    operands: Sequence[Var]
+    collectives: Sequence[JaxprEqn]
 
 
 class _EquationGroups(NamedTuple):
@@ -80,7 +80,8 @@ class SplitJaxpr:
         body: The per-device computation, as it would appear inside `shard_map`.
         constants: Values of `body.constvars`.
         in_specs: One partition spec per input of `body`.
-        out_specs: One partition spec per output of `body`.
+        out_specs: A pytree with one partition spec per output of `body`. A call returns
+            the outputs in this structure.
         mesh: Device mesh of one member. Its outermost axis is the *split axis*, which
             has size 1 and whose collectives are moved to the host.
         num_donated: Number of leading inputs to donate. Ignored if `body` uses the
@@ -96,7 +97,7 @@ class SplitJaxpr:
         constants: Sequence[Any],
         *,
         in_specs: Sequence[PartitionSpec],
-        out_specs: Sequence[PartitionSpec],
+        out_specs: Tree,
         mesh: Mesh,
         num_donated: int,
     ) -> None:
@@ -116,10 +117,11 @@ class SplitJaxpr:
             # Donation is positional, so the jaxpr's inputs must come first, in order.
             inputs = [*body.invars, *(v for v in inputs if v not in self._in_specs)]
             donate_argnums = tuple(range(num_donated))
-        run = self._compile(
-            final_equations, inputs, body.outvars, out_specs, donate_argnums
+        flat_specs, self._out_treedef = jax.tree.flatten(out_specs)
+        self._final_inputs = inputs
+        self._run_final = self._compile(
+            final_equations, inputs, body.outvars, flat_specs, donate_argnums
         )
-        self._final_segment = Segment(run, inputs)
 
         # Build backwards, so that each segment returns only values that are read later.
         self._segments: list[Segment] = []
@@ -127,7 +129,7 @@ class SplitJaxpr:
         for depth in reversed(range(len(collectives))):
             equations = local_equations[depth]
             outputs = [v for v in _list_defined_vars(equations) if v in live_vars]
-            operands = _find_free_vars(collectives[depth], ())
+            operands = _filter_vars([eqn.invars[0] for eqn in collectives[depth]])
             inputs = _find_free_vars(equations, operands)
             run = self._compile(equations, inputs, [*outputs, *operands])
             segment = Segment(run, inputs, outputs, operands, collectives[depth])
@@ -135,56 +137,37 @@ class SplitJaxpr:
             live_vars.update(inputs)
 
     def __call__(
-        self, arguments: Sequence[Any], rank: int, communicate: CommunicateFn | None
-    ) -> Sequence[jax.Array]:
+        self, args: Tree, rank: int, communicate: CommunicateFn | None
+    ) -> Tree:
         """Runs the jaxpr and returns its outputs as global arrays.
 
         Args:
-            arguments: One global array on the member's mesh per input of the jaxpr.
+            args: A pytree with one global array on the member's mesh per input.
             rank: The value of `axis_index` along the split axis.
             communicate: Performs the collectives. May be None if there are none.
         """
         env = self._constants | dict.fromkeys(self._rank_vars, np.int32(rank))
-        env.update(zip(self._in_specs, arguments, strict=True))
+        env.update(zip(self._in_specs, jax.tree.leaves(args), strict=True))
         if communicate is not None and not self._segments:
             # A group of one may have no collectives, but the coordinator still expects
             # a message from it.
             communicate(True, [])
         for segment in self._segments:
             assert communicate is not None
-            env |= self._run_segment(segment, env, communicate)
-        return self._final_segment.run(*(env[v] for v in self._final_segment.inputs))
-
-    def _run_segment(
-        self, segment: Segment, env: dict[Var, Any], communicate: CommunicateFn
-    ) -> dict[Var, Any]:
-        """Runs a segment and its collectives, and returns the values they define."""
-        outputs = segment.run(*(env[var] for var in segment.inputs))
-        num_live = len(segment.live_outputs)
-        values: dict[Var, Any] = dict(
-            zip(segment.live_outputs, outputs[:num_live], strict=True)
-        )
-        # Operands stay out of `values`: an input of the jaxpr can be an operand too,
-        # and later segments expect inputs without device dims.
-        host_arrays = map(np.asarray, outputs[num_live:])
-        operands = dict(zip(segment.operands, host_arrays, strict=True))
-        contributions = []
-        for equation in segment.collectives:
-            for var in _filter_vars(equation.invars):
-                num_dims = self._num_device_dims(var)
-                contributions.append(
-                    _to_contribution(equation, operands[var], num_dims)
-                )
-
-        is_last = segment is self._segments[-1]
-        results = iter(communicate(is_last, contributions))
-        for equation in segment.collectives:
-            for invar, outvar in zip(
-                _filter_vars(equation.invars), equation.outvars, strict=True
-            ):
-                num_dims = self._num_device_dims(invar)
-                values[outvar] = _from_result(equation, next(results), num_dims)
-        return values
+            outputs = segment.run(*(env[var] for var in segment.inputs))
+            num_live = len(segment.live_outputs)
+            env.update(zip(segment.live_outputs, outputs[:num_live], strict=True))
+            # Operands stay out of `env`: an input of the jaxpr can be an operand too,
+            # and later segments expect inputs without device dims.
+            operands = map(np.asarray, outputs[num_live:])
+            num_dims = [self._num_device_dims(var) for var in segment.operands]
+            collectives = segment.collectives
+            contributions = list(map(_to_contribution, collectives, operands, num_dims))
+            results = communicate(segment is self._segments[-1], contributions)
+            arrays = map(_from_result, collectives, results, num_dims)
+            env.update(zip(_list_defined_vars(collectives), arrays, strict=True))
+        outputs = self._run_final(*(env[var] for var in self._final_inputs))
+        return jax.tree.unflatten(self._out_treedef, outputs)
 
     def _num_device_dims(self, var: Var) -> int:
         return len(self._varying_axes[var])
@@ -328,9 +311,9 @@ def _find_free_vars(equations: Sequence[JaxprEqn], results: Sequence[Any]) -> li
     return [v for v in dict.fromkeys(_filter_vars(atoms)) if v not in defined]
 
 
-def _filter_vars(atoms: Sequence[Any]) -> Iterator[Var]:
-    """Yields the variables among `atoms`, skipping literals."""
-    return (atom for atom in atoms if isinstance(atom, Var))
+def _filter_vars(atoms: Sequence[Any]) -> list[Var]:
+    """Returns the variables among `atoms`, skipping literals."""
+    return [atom for atom in atoms if isinstance(atom, Var)]
 
 
 def _find_axis_names(equation: JaxprEqn) -> set[str]:

@@ -13,7 +13,7 @@ axis. Each half is specialized to the set of exchanges that are due in a step.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import jax
 from jax.sharding import Mesh, PartitionSpec
@@ -31,9 +31,8 @@ from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task
 
 T = TypeVar("T")
-# Called as `half(rank, communicate, arrays, batch_or_gradients)` with global arrays.
-# See `SplitJaxpr.__call__` for the first two arguments.
-StepHalfFn = Callable[[int, CommunicateFn | None, StateArrays, Tree], T]
+# Called like a `SplitJaxpr`, with `args = (arrays, batch_or_gradients)`.
+StepHalfFn = Callable[[Tree, int, CommunicateFn | None], T]
 
 
 class StepHalves:
@@ -82,7 +81,7 @@ class StepHalves:
         )
         if due not in self._gradient_fns:
             self._gradient_fns[due] = self._build_gradient_fn(due, arrays, batch)
-        outputs = self._gradient_fns[due](rank, communicate, arrays, batch)
+        outputs = self._gradient_fns[due]((arrays, batch), rank, communicate)
         return GradientResult(*outputs)
 
     def run_update_half(
@@ -94,13 +93,31 @@ class StepHalves:
         communicate: CommunicateFn | None,
     ) -> StateArrays:
         """Applies the gradients. Donates `arrays` unless the step communicates."""
+        context = self.context
+
+        def body(arrays: StateArrays, gradients: Params) -> StateArrays:
+            local_arrays = apply_gradients(
+                context.drop_replica_dims(arrays),
+                drop_dims(gradients, self._num_leading_dims),
+                context.task,
+                context.model,
+                context.select_due(due),
+            )
+            return context.add_replica_dims(local_arrays)
+
         if due not in self._update_fns:
-            self._update_fns[due] = self._build_update_fn(due, arrays, gradients)
-        return self._update_fns[due](rank, communicate, arrays, gradients)
+            self._update_fns[due] = self._split_at_collectives(
+                body,
+                (arrays, gradients),
+                in_specs=(context.specs.state, self._gradient_specs),
+                out_specs=context.specs.state,
+                num_donated=len(jax.tree.leaves(arrays)),
+            )
+        return self._update_fns[due]((arrays, gradients), rank, communicate)
 
     def _build_gradient_fn(
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
-    ) -> StepHalfFn[Any]:
+    ) -> StepHalfFn[Tree]:
         context, specs = self.context, self.context.specs
         exchanges = context.select_due(due)
         if context.partition is not None:
@@ -110,7 +127,7 @@ class StepHalves:
                 compiler_options=get_compiler_options(),
             )
             # The trailing None stands for the non-parameter variables.
-            return lambda rank, communicate, *args: (*gradient_fn(*args), None)
+            return lambda args, rank, communicate: (*gradient_fn(*args), None)
 
         def body(arrays: StateArrays, batch: Batch) -> Tree:
             local_arrays = context.drop_replica_dims(arrays)
@@ -127,30 +144,6 @@ class StepHalves:
         out_specs = specs.metrics, self._gradient_specs, specs.state.variables
         return self._split_at_collectives(body, (arrays, batch), in_specs, out_specs)
 
-    def _build_update_fn(
-        self, due: DueExchanges, arrays: StateArrays, gradients: Params
-    ) -> StepHalfFn[StateArrays]:
-        context = self.context
-        exchanges = context.select_due(due)
-
-        def body(arrays: StateArrays, gradients: Params) -> StateArrays:
-            local_arrays = apply_gradients(
-                context.drop_replica_dims(arrays),
-                drop_dims(gradients, self._num_leading_dims),
-                context.task,
-                context.model,
-                exchanges,
-            )
-            return context.add_replica_dims(local_arrays)
-
-        return self._split_at_collectives(
-            body,
-            (arrays, gradients),
-            in_specs=(context.specs.state, self._gradient_specs),
-            out_specs=context.specs.state,
-            num_donated=len(jax.tree.leaves(arrays)),
-        )
-
     def _to_shard_shape(
         self, array: jax.Array, spec: PartitionSpec
     ) -> jax.ShapeDtypeStruct:
@@ -160,12 +153,12 @@ class StepHalves:
 
     def _split_at_collectives(
         self,
-        body: Callable[[StateArrays, Tree], T],
+        body: Callable[[StateArrays, Tree], Tree],
         example_args: tuple[StateArrays, Tree],
         in_specs: Tree,
         out_specs: Tree,
         num_donated: int = 0,
-    ) -> StepHalfFn[T]:
+    ) -> SplitJaxpr:
         """Traces a per-device function and wraps it in a `SplitJaxpr`.
 
         Args:
@@ -182,21 +175,14 @@ class StepHalves:
         axis_env = [(axis.name, axis.size) for axis in self.context.plan.axes]
         make_jaxpr = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
         closed_jaxpr, out_shapes = make_jaxpr(*shard_shapes)
-        out_treedef = jax.tree.structure(out_shapes)
         # Remove dead code, or unused collectives would still be sent.
         used_outputs = [True] * len(closed_jaxpr.jaxpr.outvars)
         jaxpr, _ = dce_jaxpr(closed_jaxpr.jaxpr, used_outputs, instantiate=True)
-        split_jaxpr = SplitJaxpr(
+        return SplitJaxpr(
             jaxpr,
             closed_jaxpr.consts,
             in_specs=jax.tree.leaves(in_specs),
-            out_specs=jax.tree.leaves(jax.tree.broadcast(out_specs, out_shapes)),
+            out_specs=jax.tree.broadcast(out_specs, out_shapes),
             mesh=self._mesh,
             num_donated=num_donated,
         )
-
-        def run(rank: int, communicate: CommunicateFn | None, *args: Tree) -> Tree:
-            outputs = split_jaxpr(jax.tree.leaves(args), rank, communicate)
-            return jax.tree.unflatten(out_treedef, outputs)
-
-        return run

@@ -141,7 +141,7 @@ class CompressedReduceScatter(NamedTuple):
         gradients: Leaves,
         bucket: TensorBucket,
         residual: jax.Array | None,
-        rng: jax.Array,
+        rng: jax.Array | None,
     ) -> tuple[Leaves, jax.Array | None]:
         """Returns this device's shards of a bucket, and the new residual."""
         stacks = [

@@ -74,7 +74,14 @@ def local(
         >>> exchange = local("site", every=50, outer=vocabulary.Nesterov(lr=0.7))
     """
     if unsupported:
-        raise TypeError(_explain_unsupported_option(next(iter(unsupported))))
+        name = next(iter(unsupported))
+        if name not in _SCHEME_ONLY_OPTIONS:
+            raise TypeError(f"`local` got an unexpected keyword argument `{name}`")
+        raise TypeError(
+            f"`{name}` needs a full scheme: in a standalone exchange "
+            f"{_SCHEME_ONLY_OPTIONS[name]}; use `diamond.compile` with "
+            f"`diamond.Local(every=..., {name}=...)`"
+        )
     check_all_reduce(centralization)
     rule = vocabulary.Local(every=every, outer=outer)
     return StandaloneExchange(axis, rule, compression, centralization, size).to_optax()
@@ -140,14 +147,3 @@ def gossip(
     rule = vocabulary.Synchronous() if every == 1 else vocabulary.Local(every=every)
     centralization = vocabulary.Gossip(topology, push_sum)
     return StandaloneExchange(axis, rule, compression, centralization, size).to_optax()
-
-
-def _explain_unsupported_option(name: str) -> str:
-    """Returns the error for an option of `local`; a hint if `diamond.Local` has it."""
-    if name not in _SCHEME_ONLY_OPTIONS:
-        return f"`local` got an unexpected keyword argument `{name}`"
-    return (
-        f"`{name}` needs a full scheme: in a standalone exchange "
-        f"{_SCHEME_ONLY_OPTIONS[name]}; use `diamond.compile` with "
-        f"`diamond.Local(every=..., {name}=...)`"
-    )

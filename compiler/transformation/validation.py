@@ -21,7 +21,7 @@ _VARIES = "varies during training, which a standalone exchange does not support"
 
 
 def check_all_reduce(centralization: Centralization) -> None:
-    """Checks that a topology gives every replica the unweighted mean.
+    """Checks that a centralization gives every replica the unweighted mean.
 
     Raises:
         ValueError: For a parameter server, gossip, or weighting by example count.
@@ -50,7 +50,7 @@ def check_unscheduled(replicas: vocabulary.Replicas) -> None:
     """Rejects options that vary over training or that modify the optimizer.
 
     Args:
-        replicas: The topology, consistency rule and compression of one axis.
+        replicas: The centralization, consistency and compression of one axis.
 
     Raises:
         ValueError: For a schedule, a codec with a warmup phase, or 1-bit Adam.
@@ -61,20 +61,22 @@ def check_unscheduled(replicas: vocabulary.Replicas) -> None:
         Traceback (most recent call last):
         ValueError: `powersgd(start = 10)` varies during training, which ...
     """
-    for term in (replicas.centralization, replicas.compression):
-        if isinstance(term, vocabulary.Scheduled):
+    for config in (replicas.centralization, replicas.compression):
+        if isinstance(config, vocabulary.Scheduled):
             raise ValueError(f"a schedule {_VARIES}: {_USE_SCHEME}")
-    codec = replicas.compression
-    if isinstance(codec, vocabulary.OneBit):
+    compression = replicas.compression
+    if isinstance(compression, vocabulary.OneBit):
         raise ValueError(
             "`onebit` needs Adam's hyperparameters and freezes its second moment, "
             f"which a gradient transformation cannot do: {_USE_SCHEME}, or pass "
             "`compression=Sign()`"
         )
     # A codec with a warmup or a delayed start is an implicit schedule.
-    if len(expand_codec_phases(codec)) > 1:
-        option = "warmup" if isinstance(codec, vocabulary.Dgc) else "start"
-        setting = f"`{term_name(codec)}({option} = {getattr(codec, option)})`"
+    if len(expand_codec_phases(compression)) > 1:
+        option = "warmup" if isinstance(compression, vocabulary.Dgc) else "start"
+        setting = (
+            f"`{term_name(compression)}({option} = {getattr(compression, option)})`"
+        )
         raise ValueError(f"{setting} {_VARIES}: {_USE_SCHEME}, or pass `{option}=0`")
 
 

@@ -64,7 +64,7 @@ def find_residuals(state: Any, axis: str) -> dict[str, str]:
         for name, node in nodes.items()
         # Compression state is stored under `mixers`, in keys that start with the axis.
         if isinstance(node, FeedbackState)
-        and node.worker is not None
+        and node.residual is not None
         and name.startswith(f"mixers/{axis}.")
     }
 

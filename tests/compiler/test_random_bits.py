@@ -30,7 +30,7 @@ def test_seeds_are_the_equations_in_whole_numbers() -> None:
         seed = seed_of(use, seed=5)
         assert int(wire.derive_seed(use)) == wire.derive_shared_seed(use) == seed
         assert int(fold_in(wire.derive_seed(use), 3)) == seed_of(use, 3, seed=5)
-        assert int(wire.derive_seed(use, seed=7)) == seed_of(use, seed=7)
+        assert int(wire._replace(seed=7).derive_seed(use)) == seed_of(use, seed=7)
 
 
 def test_the_draws_of_different_uses_do_not_depend_on_each_other() -> None:

@@ -130,8 +130,12 @@ def _elastic(kept: Any, place: Place) -> ElasticState:
 def _feedback(kept: Any, place: Place) -> FeedbackState:
     fresh = place.fresh
     return FeedbackState(
-        worker=None if fresh.worker is None else _fitted(kept.worker, fresh.worker),
-        server=None if fresh.server is None else _fitted(kept.server, fresh.server),
+        residual=None
+        if fresh.residual is None
+        else _fitted(kept.worker, fresh.residual),
+        chunk_residual=None
+        if fresh.chunk_residual is None
+        else _fitted(kept.server, fresh.chunk_residual),
         num_rounds=None if fresh.num_rounds is None else np.uint32(place.num_rounds),
     )
 
@@ -143,7 +147,7 @@ def _fitted(vector: Any, like: Any) -> Any:
 
 def _server(kept: Any, place: Place) -> ServerState:
     fresh = place.fresh
-    held = [None if w is None else _fitted(kept.worker, w) for w in fresh.worker]
+    held = [None if w is None else _fitted(kept.worker, w) for w in fresh.residuals]
     num_rounds = None if fresh.num_rounds is None else np.uint32(place.num_rounds)
     return ServerState(tuple(held), num_rounds)
 

@@ -72,28 +72,24 @@ def adasum(
     """
     check_power_of_two(wire.size, "reduce = adasum")
 
-    def combine_with_partner(values: Leaves, distance: int) -> Leaves:
-        """Runs one level of the tree."""
-        vector, unravel = ravel(values)
-        received = unravel(swap_with_partner(vector, distance, wire))
-        # Both partners order the operands alike, so their results are bitwise equal.
-        is_first = (wire.rank() & distance) == 0
-        a_leaves = optax.tree.where(is_first, values, received)
-        b_leaves = optax.tree.where(is_first, received, values)
-        shard_products = [
-            compute_inner_products(a, b, is_stacked=index in stacked_indices)
-            for index, (a, b) in enumerate(zip(a_leaves, b_leaves, strict=True))
-        ]
-        products = sum_over_shards(shard_products, sharding_axes)
-        return map_leaves(adaptive_sum, a_leaves, b_leaves, products)
-
     def mean(
         values: Leaves, state: tuple[()], pattern: int
     ) -> tuple[Leaves, tuple[()]]:
         """Combines the values with one partner per level of the tree."""
         del pattern
         for distance in list_doubling_distances(wire.size):
-            values = combine_with_partner(values, distance)
+            vector, unravel = ravel(values)
+            received = unravel(swap_with_partner(vector, distance, wire))
+            # Both partners order the operands alike, to get bitwise equal results.
+            is_first = (wire.rank() & distance) == 0
+            a_leaves = optax.tree.where(is_first, values, received)
+            b_leaves = optax.tree.where(is_first, received, values)
+            is_stacked = [index in stacked_indices for index in range(len(values))]
+            partial_sums = map_leaves(
+                compute_inner_products, a_leaves, b_leaves, is_stacked
+            )
+            products = sum_over_shards(partial_sums, sharding_axes)
+            values = map_leaves(adaptive_sum, a_leaves, b_leaves, products)
         return values, state
 
     axes = " and ".join(sharding.wire.axis for sharding in sharding_axes)

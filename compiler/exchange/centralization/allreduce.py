@@ -34,6 +34,7 @@ from diamond.compiler.exchange.centralization.tree import tree_sum
 from diamond.compiler.exchange.centralization.two_phase import two_phase_sum
 from diamond.compiler.exchange.contract import Compressor, Leaves, Mixer, State, Tree
 from diamond.compiler.exchange.payloads.bucket import ravel
+from diamond.compiler.exchange.payloads.uncompressed import merge_leaves
 from diamond.compiler.exchange.topologies import check_power_of_two
 from diamond.compiler.exchange.wire import Wire
 
@@ -97,10 +98,9 @@ def _sum_pytree(tree: Tree, algorithm: Algorithm, wire: Wire) -> Tree:
     num_chunks = 1 if algorithm == "tree" else wire.size
     # A dict has a deterministic order, so all processes trace the same collectives.
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
-        group = {i: leaf for i, leaf in enumerate(leaves) if leaf.dtype == dtype}
+        group = [leaf if leaf.dtype == dtype else None for leaf in leaves]
         vector, unravel = ravel(group, num_chunks=num_chunks)
-        if vector.size == 0:
-            continue
-        for i, total in unravel(_VECTOR_SUMS[algorithm](vector, wire)).items():
-            leaves[i] = total
+        if vector.size > 0:
+            totals = unravel(_VECTOR_SUMS[algorithm](vector, wire))
+            leaves = merge_leaves(totals, leaves)
     return jax.tree.unflatten(treedef, leaves)

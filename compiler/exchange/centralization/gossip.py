@@ -58,8 +58,8 @@ from diamond.compiler.exchange.payloads.compressed_mean import (
     increment_count,
     make_rounding_key,
 )
+from diamond.compiler.exchange.payloads.per_tensor import average_in_one_message
 from diamond.compiler.exchange.payloads.uncompressed import (
-    average_uncompressed,
     merge_leaves,
     omit_leaves,
     select_leaves,
@@ -176,7 +176,7 @@ def gossip(
         )
         numerators = mix(numerators, mixing, state.num_rounds)
         # The weight is a single scalar and is never compressed.
-        weight = _mix_array(state.push_sum.weight, mixing, wire)
+        [weight] = _mix_uncompressed([state.push_sum.weight], mixing, wire)
         params = map_leaves(lambda y: y * (1 / weight), numerators)
         return params, next_state._replace(push_sum=PushSum(numerators, weight))
 
@@ -193,28 +193,22 @@ def gossip(
     )
 
 
-def _mix_array(array: jax.Array, mixing: Mixing, wire: Wire) -> jax.Array:
-    """Returns sum_j w_ij x_j for an array x of any shape."""
-    if mixing.is_mean:
-        mean: jax.Array = average_uncompressed([array], wire)[0]
-        return mean
-    total = array * _get_local_weight(mixing.self_weights, array.dtype, wire)
-    for hop in mixing.hops:
-        received = wire.permute(array, hop.pairs)
-        total = total + received * _get_local_weight(hop.weights, array.dtype, wire)
-    return total
-
-
 def _mix_uncompressed(values: Leaves, mixing: Mixing, wire: Wire) -> Leaves:
-    """Mixes all leaves as one vector, so that a hop is one message."""
+    """Returns sum_j w_ij x_j for the leaves x, sending one message per hop."""
     if not jax.tree.leaves(values):
         return values
+    if mixing.is_mean:
+        return average_in_one_message(values, wire)
     vector, unravel = ravel(values)
-    return unravel(_mix_array(vector, mixing, wire))
+    total = vector * _get_local_weight(mixing.self_weights, vector.dtype, wire)
+    for hop in mixing.hops:
+        received = wire.permute(vector, hop.pairs)
+        total = total + received * _get_local_weight(hop.weights, vector.dtype, wire)
+    return unravel(total)
 
 
 def _mix_encoded(
-    values: Leaves, codec: Codec, key: jax.Array, mixing: Mixing, wire: Wire
+    values: Leaves, codec: Codec, key: jax.Array | None, mixing: Mixing, wire: Wire
 ) -> Leaves:
     """Returns x_i + sum_{j != i} w_ij C(x_j) - (1 - w_ii) C(x_i) for the leaves x."""
     if not jax.tree.leaves(values):
@@ -225,7 +219,7 @@ def _mix_encoded(
     decoded = codec.decode(payload, dtype)
     if mixing.is_mean:
         payloads = jax.tree.map(wire.all_gather, payload)
-        mean = average_payloads(payloads, wire.size, codec, dtype)
+        mean = average_payloads(payloads, codec, dtype)
         return unravel(vector + mean - decoded)
     for hop in mixing.hops:
         received = jax.tree.map(lambda x, hop=hop: wire.permute(x, hop.pairs), payload)

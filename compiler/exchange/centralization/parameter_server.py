@@ -10,9 +10,9 @@ parameters are pulled uncompressed:
 
 With `backup = b`, the gradients of b randomly chosen stragglers are dropped each step:
 
-    v_i <- 0 if i is late, else v_i N / (N - b)
+    v_i <- 0 if i is a straggler, else v_i N / (N - b)
 
-A late member keeps its residual and still pushes C(e_i). Under `asynchronous`,
+A straggler keeps its residual and still pushes C(e_i). Under `asynchronous`,
 `hogwild` and `pipelined`, gradients are dropped regardless of their staleness, after
 `compensation` and before the delay of `pipelined`.
 
@@ -20,14 +20,14 @@ Cost, for n bytes of parameters and payloads of p bytes: p(N-1)/N pushed and n(N
 pulled if S = N, and (p + n)(N-1)/S at each owner if S < N. Each owner stores 1/S of the
 optimizer state.
 
-Special cases: without compression or backup workers, this equals a synchronous
+Special cases: without compression or stragglers, this equals a synchronous
 all-reduce. Optimizers that are not elementwise are rejected.
 
 Pitfalls: with S < N the owners are a bottleneck, so S = N is fastest on equal links.
 
 References: M. Li et al., Scaling Distributed Machine Learning with the Parameter
 Server, OSDI 2014; J. Chen et al., Revisiting Distributed Synchronous SGD, arXiv
-1604.00981, 2016 (backup workers; here late members are drawn at random, not measured).
+1604.00981, 2016 (backup workers; here stragglers are drawn at random, not measured).
 """
 
 import itertools
@@ -45,21 +45,17 @@ from diamond.compiler.exchange.contract import (
     Payload,
     ServerOps,
 )
-from diamond.compiler.exchange.payloads.bucket import (
-    round_up,
-)
+from diamond.compiler.exchange.payloads.bucket import round_up
 from diamond.compiler.exchange.payloads.compressed_mean import (
-    average_payloads,
+    average_local_chunk,
     encode_with_residual,
     find_block_counts,
     increment_count,
-    make_rounding_key,
     with_block_counts,
 )
 from diamond.compiler.exchange.payloads.owners import (
     gather_from_owners,
     select_local_row,
-    send_to_owners,
     zero_unless_owner,
 )
 from diamond.compiler.exchange.payloads.shard_layout import (
@@ -68,20 +64,21 @@ from diamond.compiler.exchange.payloads.shard_layout import (
     pack_rows,
     unpack_rows,
 )
-from diamond.compiler.exchange.stragglers import drop_if_late
+from diamond.compiler.exchange.stragglers import drop_stragglers
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.random_bits import Stream, fold_in, make_key
+from diamond.dsl.diagnostics.wording import format_count
 
 
 class ServerState(NamedTuple):
     """Per-member state of the gradient push.
 
     Attributes:
-        worker: One flat residual per `LeafGroup`, or None without error feedback.
+        residuals: One flat residual per `LeafGroup`, or None without error feedback.
         num_rounds: `uint32[]`, number of pushes so far. None if nothing is sampled.
     """
 
-    worker: tuple[jax.Array | None, ...]
+    residuals: tuple[jax.Array | None, ...]
     num_rounds: jax.Array | None
 
 
@@ -92,7 +89,7 @@ def parameter_server(
     groups: tuple[LeafGroup, ...],
     uncompressed: frozenset[int] = frozenset(),
     num_owners: int,
-    num_late: int = 0,
+    num_stragglers: int = 0,
 ) -> Mixer:
     """Returns a mixer that delivers each shard of the mean gradient to its owner.
 
@@ -105,7 +102,7 @@ def parameter_server(
         groups: Shard layout, from `group_leaves`.
         uncompressed: Indices of the leaves that bypass the codec; a union of groups.
         num_owners: Number of shards S.
-        num_late: Number of stragglers whose gradients are dropped at each step.
+        num_stragglers: Number of members whose gradients are dropped at each step.
 
     Example:
         >>> from diamond.compiler.exchange.wire import mesh_wire
@@ -124,27 +121,60 @@ def parameter_server(
         for group in groups:
             zeros = jnp.zeros_like(pack_rows(values, group, num_owners).reshape(-1))
             residuals.append(zeros if choose_codec(group).feedback else None)
-        is_random = codec.is_random or num_late > 0
+        is_random = codec.is_random or num_stragglers > 0
         return ServerState(tuple(residuals), jnp.uint32(0) if is_random else None)
+
+    def encode_by_leaf(
+        vector: jax.Array,
+        residual: jax.Array | None,
+        values: Leaves,
+        group: LeafGroup,
+        num_rounds: jax.Array | None,
+    ) -> tuple[Payload, jax.Array | None]:
+        """Like `encode_with_residual`, but rounds each leaf with a separate key.
+
+        A leaf's rounding must not depend on its offset in the packed vector, because
+        that offset varies with the other codecs scheduled in the run.
+        """
+        assert num_rounds is not None
+        compensated = vector if residual is None else vector + residual
+        sizes = [round_up(values[i].size, group.block) for i in group.indices]
+        pieces = jnp.split(compensated, list(itertools.accumulate(sizes[:-1])))
+        seed = wire.derive_seed(Stream.ROUNDING)
+        payloads = [
+            codec.encode(piece, make_key(fold_in(seed, i), num_rounds, wire.rank()))
+            for i, piece in zip(group.indices, pieces, strict=True)
+        ]
+        payload = jax.tree.map(lambda *arrays: jnp.concatenate(arrays), *payloads)
+        if residual is None:
+            return payload, None
+        return payload, compensated - codec.decode(payload, vector.dtype)
 
     def mean(
         values: Leaves, state: ServerState, pattern: int
     ) -> tuple[Leaves, ServerState]:
         """Pushes the gradients and returns this member's shard of their mean."""
         del pattern
-        key = make_rounding_key(state.num_rounds, wire)
-        if num_late:
+        if num_stragglers:
             assert state.num_rounds is not None
-            values = drop_if_late(values, state.num_rounds, num_late, wire)
+            values = drop_stragglers(values, state.num_rounds, num_stragglers, wire)
         mean_rows, residuals = [], []
-        for group, residual in zip(groups, state.worker, strict=True):
+        for group, residual in zip(groups, state.residuals, strict=True):
             group_codec = choose_codec(group)
-            if group_codec.is_random:
-                group_codec = _with_leaf_keys(group_codec, values, group, state, wire)
             bucket = make_group_bucket(values, group, num_owners)
             counts = find_block_counts(group_codec, bucket)
-            rows = pack_rows(values, group, num_owners)
-            row, residual = _push_rows(rows, residual, counts, group_codec, key, wire)
+            vector = pack_rows(values, group, num_owners).reshape(-1)
+            if group_codec.is_random:
+                payload, residual = encode_by_leaf(
+                    vector, residual, values, group, state.num_rounds
+                )
+            else:
+                payload, residual = encode_with_residual(
+                    vector, residual, with_block_counts(group_codec, counts), key=None
+                )
+            row, _ = average_local_chunk(
+                payload, counts, group_codec, wire, vector.dtype, num_owners
+            )
             mean_rows.append(row)
             residuals.append(residual)
         shard = zero_unless_owner(jnp.concatenate(mean_rows), num_owners, wire)
@@ -162,57 +192,11 @@ def parameter_server(
     return Mixer(
         init=init,
         mean=mean,
-        equations=_format_equations(wire, codec, num_owners, num_late),
+        equations=_format_equations(wire, codec, num_owners, num_stragglers),
         route="server",
         reason=_describe_owners(num_owners, wire.size),
         server=ServerOps(local_shard, pull),
     )
-
-
-def _push_rows(
-    rows: jax.Array,
-    residual: jax.Array | None,
-    counts: jax.Array | None,
-    codec: Codec,
-    key: jax.Array,
-    wire: Wire,
-) -> tuple[jax.Array, jax.Array | None]:
-    """Sends `[S, m]` rows to their owners; returns the local mean and new residual."""
-    num_owners = len(rows)
-    payload, residual = encode_with_residual(
-        rows.reshape(-1), residual, with_block_counts(codec, counts), key
-    )
-    # Rows are block-aligned, so an owner can decode its row in isolation.
-    payloads = jax.tree.map(
-        lambda x: send_to_owners(x.reshape(num_owners, -1), wire), payload
-    )
-    if counts is not None:
-        counts = select_local_row(counts.reshape(num_owners, -1), wire)
-    row_codec = with_block_counts(codec, counts)
-    return average_payloads(payloads, wire.size, row_codec, rows.dtype), residual
-
-
-def _with_leaf_keys(
-    codec: Codec, values: Leaves, group: LeafGroup, state: ServerState, wire: Wire
-) -> Codec:
-    """Wraps a stochastic codec so that each leaf is rounded with a separate key.
-
-    A leaf's rounding must not depend on its offset in the packed vector, because that
-    offset varies with the other codecs scheduled in the run.
-    """
-    assert state.num_rounds is not None
-    seed = wire.derive_seed(Stream.ROUNDING)
-    leaf_seeds = [fold_in(seed, i) for i in group.indices]
-    keys = [make_key(s, state.num_rounds, wire.rank()) for s in leaf_seeds]
-    sizes = [round_up(values[i].size, group.block) for i in group.indices]
-
-    def encode(vector: jax.Array, key: jax.Array) -> Payload:
-        del key
-        pieces = jnp.split(vector, list(itertools.accumulate(sizes[:-1])))
-        payloads = [codec.encode(v, k) for v, k in zip(pieces, keys, strict=True)]
-        return jax.tree.map(lambda *arrays: jnp.concatenate(arrays), *payloads)
-
-    return codec._replace(encode=encode)
 
 
 def _describe_owners(num_owners: int, num_members: int) -> str:
@@ -227,15 +211,16 @@ def _describe_owners(num_owners: int, num_members: int) -> str:
 
 
 def _format_equations(
-    wire: Wire, codec: Codec, num_owners: int, num_late: int
+    wire: Wire, codec: Codec, num_owners: int, num_stragglers: int
 ) -> tuple[str, ...]:
     """Returns the update in symbols, for `diamondc explain`."""
     operand = "{x} + e" if codec.feedback else "{x}"
     message = "{x}" if codec.is_exact else f"C({operand})"
     lines = [] if codec.is_exact else [codec.equation]
-    if num_late:
-        scale = f"{wire.size}/{wire.size - num_late}"
-        lines.append(f"{{x}} <- 0 at the {num_late} latest, {{x}} {scale} elsewhere")
+    if num_stragglers:
+        scale = f"{wire.size}/{wire.size - num_stragglers}"
+        stragglers = format_count(num_stragglers, "random straggler")
+        lines.append(f"{{x}} <- 0 at {stragglers}, {{x}} {scale} elsewhere")
     owners = (
         "its owner" if num_owners == 1 else f"the owners of its {num_owners} shards"
     )

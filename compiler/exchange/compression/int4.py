@@ -21,14 +21,13 @@ Quantization, arXiv 2110.02861, 2021, for small blocks (we use linear, not dynam
 codes).
 """
 
-from typing import NamedTuple
-
 import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.integers import (
+    ScaledCodes,
     dequantize,
     pack_bits,
     quantize,
@@ -39,18 +38,6 @@ _CODE_BITS = 4
 _MAX_LEVEL = 7
 # Shifts the levels -7 .. 7 to the unsigned codes 1 .. 15 for bit packing.
 _ZERO_POINT = 8
-
-
-class Int4Payload(NamedTuple):
-    """An int4-encoded vector of n values.
-
-    Attributes:
-        codes: `uint8[n / block, block / 2]`, two codes per byte.
-        scales: `float32[n / block]`, the step size s of each block.
-    """
-
-    codes: jax.Array
-    scales: jax.Array
 
 
 def int4(*, block: int = 128, feedback: bool = True) -> Codec:
@@ -67,21 +54,18 @@ def int4(*, block: int = 128, feedback: bool = True) -> Codec:
         Array([[95]], dtype=uint8)
     """
 
-    def encode(vector: jax.Array, key: jax.Array | None = None) -> Int4Payload:
+    def encode(vector: jax.Array, key: jax.Array | None = None) -> ScaledCodes:
         del key
         levels, scales = quantize(vector.reshape(-1, block), _MAX_LEVEL)
         codes = (levels + _ZERO_POINT).astype(jnp.uint8)
-        return Int4Payload(pack_bits(codes, _CODE_BITS), scales)
+        return ScaledCodes(pack_bits(codes, _CODE_BITS), scales)
 
-    def round_trip(vector: jax.Array, key: jax.Array | None = None) -> jax.Array:
+    def round_trip(vector: jax.Array) -> jax.Array:
         """Computes C(v) for error feedback, skipping the bit packing."""
-        del key
         return dequantize(*quantize(vector.reshape(-1, block), _MAX_LEVEL))
 
-    def decode(payload: Int4Payload, dtype: DTypeLike) -> jax.Array:
-        # The codes may have been flattened in transit, so restore one row per block.
-        packed = payload.codes.reshape(len(payload.scales), -1)
-        codes = unpack_bits(packed, _CODE_BITS, block)
+    def decode(payload: ScaledCodes, dtype: DTypeLike) -> jax.Array:
+        codes = unpack_bits(payload.codes, _CODE_BITS, block)
         return dequantize(codes.astype(dtype) - _ZERO_POINT, payload.scales)
 
     return Codec(

@@ -16,29 +16,19 @@ References: T. Dettmers, 8-Bit Approximations for Parallelism in Deep Learning, 
 1511.04561, 2015, for block scales (we use linear, not dynamic, codes).
 """
 
-from typing import NamedTuple
-
 import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from diamond.compiler.exchange.contract import Codec
-from diamond.compiler.exchange.payloads.integers import dequantize, quantize
+from diamond.compiler.exchange.payloads.integers import (
+    ScaledCodes,
+    dequantize,
+    quantize,
+)
 
 # The code -128 is unused, which keeps the range symmetric around zero.
 _MAX_LEVEL = 127
-
-
-class Int8Payload(NamedTuple):
-    """An int8-encoded vector of n values.
-
-    Attributes:
-        codes: `int8[n]`, the quantized values q.
-        scales: `float32[n / block]`, the step size s of each block.
-    """
-
-    codes: jax.Array
-    scales: jax.Array
 
 
 def int8(*, block: int = 256, feedback: bool = True) -> Codec:
@@ -55,12 +45,12 @@ def int8(*, block: int = 256, feedback: bool = True) -> Codec:
         Array([127, -64], dtype=int8)
     """
 
-    def encode(vector: jax.Array, key: jax.Array | None = None) -> Int8Payload:
+    def encode(vector: jax.Array, key: jax.Array | None = None) -> ScaledCodes:
         del key  # Rounding is deterministic.
         levels, scales = quantize(vector.reshape(-1, block), _MAX_LEVEL)
-        return Int8Payload(levels.astype(jnp.int8).reshape(-1), scales)
+        return ScaledCodes(levels.astype(jnp.int8).reshape(-1), scales)
 
-    def decode(payload: Int8Payload, dtype: DTypeLike) -> jax.Array:
+    def decode(payload: ScaledCodes, dtype: DTypeLike) -> jax.Array:
         levels = payload.codes.reshape(-1, block).astype(dtype)
         return dequantize(levels, payload.scales)
 

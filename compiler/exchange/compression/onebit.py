@@ -20,8 +20,8 @@ second moment n is reset so that the bias-corrected value stays constant:
 
 Cost: a dense mean for `start` steps, then 1 bit per value and 4 bytes per block of
 1024, with each tensor padded to full blocks. Vectors and tensors smaller than a block
-are never compressed. Memory: one copy of the values for u, one for the worker residual,
-and 1/N of one for the server residual.
+are never compressed. Memory: one copy of the values for u, one for the residual e, and
+1/N of one for the residual of the chunk that a member averages.
 
 Pitfalls: a parameter whose gradient was 0 throughout the warm-up is not updated,
 because dividing its sign by Adam's epsilon would give a huge step. A short warm-up
@@ -132,25 +132,22 @@ def onebit(*, is_warmup: bool, adam: AdamBetas | None, num_members: int) -> Comp
         )
         return gradients, OneBitState(momentum, residual)
 
-    warmup_stage = Compressor(
-        init=init,
-        mean=average_gradients,
-        equations=(
-            "{y} = mean of {x}",
-            f"u <- {format_sum((b1, 'u'), (1 - b1, '{y}'))}",
-        ),
-        route="sum",
-        reason="an all-reduce sums the values while Adam warms up",
-        skip_reason=sign_compressor.skip_reason,
-    )
+    if is_warmup:
+        momentum = format_sum((b1, "u"), (1 - b1, "{y}"))
+        return sign_compressor._replace(
+            init=init,
+            mean=average_gradients,
+            equations=("{y} = mean of {x}", f"u <- {momentum}"),
+            route="sum",
+            reason="an all-reduce sums the values while Adam warms up",
+        )
     # Both stages have the same state, so that the second continues from the first.
-    sign_stage = sign_compressor._replace(
+    return sign_compressor._replace(
         init=init,
         mean=average_momenta,
         equations=_format_equations(sign_compressor.equations, b1),
         fix_optimizer_state=functools.partial(freeze_second_moment, b2=b2),
     )
-    return warmup_stage if is_warmup else sign_stage
 
 
 def _update_momentum(momentum: Leaves, values: Leaves, b1: float) -> Leaves:

@@ -25,8 +25,6 @@ Quantization and Encoding, arXiv 1610.02132, 2017 (we send codes of fixed width,
 Elias codes).
 """
 
-from typing import NamedTuple
-
 import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
@@ -35,24 +33,13 @@ from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
 from diamond.compiler.exchange.payloads.integers import (
     SMALLEST_SCALE,
+    ScaledCodes,
     max_abs,
     pack_bits,
     sum_blocks,
     unpack_bits,
 )
 from diamond.compiler.random_bits import uniform
-
-
-class QsgdPayload(NamedTuple):
-    """A QSGD-encoded vector of n values.
-
-    Attributes:
-        codes: `uint8[n / bucket, ceil(bucket * bits / 8)]`, bit-packed signed levels.
-        norms: `float32[n / bucket]`, the L2 norm of each bucket.
-    """
-
-    codes: jax.Array
-    norms: jax.Array
 
 
 def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
@@ -72,7 +59,9 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
     # This offset makes the signed levels non-negative for bit packing.
     zero_point = max_level + 1
 
-    def encode(vector: jax.Array, key: jax.Array) -> QsgdPayload:
+    def encode(vector: jax.Array, key: jax.Array | None) -> ScaledCodes:
+        """Returns the bit-packed signed levels, with each bucket's norm as scale."""
+        assert key is not None
         buckets = vector.reshape(-1, bucket)
         # Scale by a power of two first, because the squares of large values overflow.
         power_of_two = floor_to_power_of_two(max_abs(buckets))
@@ -91,12 +80,11 @@ def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:
         levels = jnp.floor(jnp.abs(scaled) * level_scale[:, None] + noise)
         levels = jnp.minimum(levels, max_level)
         codes = jnp.where(buckets < 0, -levels, levels) + zero_point
-        return QsgdPayload(pack_bits(codes.astype(jnp.uint8), bits), norms)
+        return ScaledCodes(pack_bits(codes.astype(jnp.uint8), bits), norms)
 
-    def decode(payload: QsgdPayload, dtype: DTypeLike) -> jax.Array:
-        packed = payload.codes.reshape(len(payload.norms), -1)
-        levels = unpack_bits(packed, bits, bucket).astype(dtype) - zero_point
-        step_sizes = payload.norms.astype(dtype) * (1 / max_level)
+    def decode(payload: ScaledCodes, dtype: DTypeLike) -> jax.Array:
+        levels = unpack_bits(payload.codes, bits, bucket).astype(dtype) - zero_point
+        step_sizes = payload.scales.astype(dtype) * (1 / max_level)
         values: jax.Array = levels * step_sizes[:, None]
         return values.reshape(-1)
 

@@ -82,7 +82,14 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
         """Averages a fresh random subset of each leaf over the wire's axis."""
         del pattern
         compensated = add_residual(values, state.residual)
-        indices = _sample_shared_indices(compensated, density, state.num_rounds, wire)
+        seed = wire.derive_seed(Stream.INDICES)
+
+        def sample(leaf_index: int, leaf: jax.Array) -> jax.Array:
+            # All members use the key of rank 0, so the indices need not be sent.
+            key = make_key(fold_in(seed, leaf_index), state.num_rounds, 0)
+            return sample_indices(key, count_selected(density, leaf.size), leaf.size)
+
+        indices = map_with_index(sample, compensated)
         selected = jax.tree.map(select, compensated, indices)
         selected_means = average_in_one_message(selected, wire)
         means = jax.tree.map(scatter_flat, selected_means, indices, compensated)
@@ -96,20 +103,6 @@ def randomk(*, density: float = 0.05, feedback: bool = True) -> Compressor:
         route="sum",
         reason="all members send the same indices, so an all-reduce can sum the values",
     )
-
-
-def _sample_shared_indices(
-    values: Leaves, density: float, num_rounds: jax.Array, wire: Wire
-) -> Leaves:
-    """Samples the indices P of each leaf for the current exchange."""
-    seed = wire.derive_seed(Stream.INDICES)
-
-    def sample(leaf_index: int, leaf: jax.Array) -> jax.Array:
-        # All members use the key of rank 0, so the indices need not be sent.
-        key = make_key(fold_in(seed, leaf_index), num_rounds, 0)
-        return sample_indices(key, count_selected(density, leaf.size), leaf.size)
-
-    return map_with_index(sample, values)
 
 
 def sample_indices(key: jax.Array, k: int, size: int) -> jax.Array:

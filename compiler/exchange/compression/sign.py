@@ -25,7 +25,6 @@ Compressed Optimisation for Non-Convex Problems, arXiv 1802.04434, 2018.
 """
 
 import math
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -35,30 +34,22 @@ from diamond.compiler.exchange.contract import Codec, Shape
 from diamond.compiler.exchange.payloads.finite_sums import make_prescale
 from diamond.compiler.exchange.payloads.integers import (
     SMALLEST_SCALE,
+    ScaledCodes,
     pack_bits,
     sum_blocks,
     unpack_bits,
 )
 
 
-class SignPayload(NamedTuple):
-    """A sign-encoded vector of n values.
-
-    Attributes:
-        signs: `uint8[n / block, block / 8]`, with a set bit per non-negative value.
-        scales: `float32[n / block]`, the mean magnitude of each block.
-    """
-
-    signs: jax.Array
-    scales: jax.Array
-
-
-def sign(*, block: int = 1024, feedback: bool = True) -> Codec:
+def sign(
+    *, block: int = 1024, feedback: bool = True, counts: jax.Array | None = None
+) -> Codec:
     """Returns a codec for scaled 1-bit quantization.
 
     Args:
         block: Number of values that share a scale. Must be a multiple of 8.
         feedback: Whether to carry the quantization error over to the next exchange.
+        counts: Number of non-padding values in each block, or None if all are full.
 
     Example:
         >>> codec = sign(block=8)
@@ -66,11 +57,6 @@ def sign(*, block: int = 1024, feedback: bool = True) -> Codec:
         >>> codec.decode(payload, jnp.float32)[:3]
         Array([ 0.5, -0.5,  0.5], dtype=float32)
     """
-    return _make_codec(block, feedback, counts=None)
-
-
-def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
-    """Builds the codec, given the non-padding values per block (None if all full)."""
 
     def quantize(vector: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Returns the mask of non-negative values, and each block's scale."""
@@ -92,20 +78,20 @@ def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
             values = jnp.where(jnp.arange(block) < counts[:, None], values, 0)
         return values.reshape(-1)
 
-    def encode(vector: jax.Array, key: jax.Array | None = None) -> SignPayload:
+    def encode(vector: jax.Array, key: jax.Array | None = None) -> ScaledCodes:
         del key
         signs, scales = quantize(vector)
-        return SignPayload(pack_bits(signs.astype(jnp.uint8), 1), scales)
+        return ScaledCodes(pack_bits(signs.astype(jnp.uint8), 1), scales)
 
-    def round_trip(vector: jax.Array, key: jax.Array | None = None) -> jax.Array:
+    def round_trip(vector: jax.Array) -> jax.Array:
         """Computes C(v) for error feedback, skipping the bit packing."""
-        del key
         signs, scales = quantize(vector)
         return dequantize(signs, scales, vector.dtype)
 
-    def decode(payload: SignPayload, dtype: DTypeLike) -> jax.Array:
-        packed = payload.signs.reshape(len(payload.scales), -1)
-        return dequantize(unpack_bits(packed, 1, block) == 1, payload.scales, dtype)
+    def decode(payload: ScaledCodes, dtype: DTypeLike) -> jax.Array:
+        return dequantize(
+            unpack_bits(payload.codes, 1, block) == 1, payload.scales, dtype
+        )
 
     def skip_reason(shape: Shape) -> str | None:
         return f"smaller than a block of {block}" if math.prod(shape) < block else None
@@ -118,5 +104,5 @@ def _make_codec(block: int, feedback: bool, counts: jax.Array | None) -> Codec:
         feedback=feedback,
         skip_reason=skip_reason,
         round_trip=round_trip,
-        with_counts=lambda counts: _make_codec(block, feedback, counts),
+        with_counts=lambda counts: sign(block=block, feedback=feedback, counts=counts),
     )

@@ -65,7 +65,6 @@ def ternary(*, clip: float = 2.5, num_members: int) -> Compressor:
         ('gather', 'two_phase')
     """
     route, reason = _choose_route(num_members)
-    sum_codes = _sum_by_gathering if route == "gather" else _sum_in_two_phases
 
     def mean(
         values: Leaves, state: TernaryState, wire: Wire, pattern: int
@@ -76,7 +75,7 @@ def ternary(*, clip: float = 2.5, num_members: int) -> Compressor:
         codes = _sample_codes(values, scales, state.num_rounds, wire)
         means = jax.tree.map(
             lambda total, s: total.astype(s.dtype) * (s * (1 / wire.size)),
-            sum_codes(codes, wire),
+            _sum_codes(codes, route, wire),
             scales,
         )
         return means, TernaryState(state.num_rounds + 1)
@@ -134,32 +133,19 @@ def _sample_codes(
     return map_with_index(sample, values)
 
 
-def _sum_by_gathering(codes: Leaves, wire: Wire) -> Leaves:
-    """Sums the codes over all members, each of which receives all of them."""
-    vector, unravel = ravel(codes, num_chunks=_CODES_PER_BYTE)
-    packed = wire.all_gather(_pack_codes(vector.reshape(1, -1))[0])
-    return unravel(jnp.sum(_unpack_codes(packed), axis=0, dtype=jnp.int8))
-
-
-def _sum_in_two_phases(codes: Leaves, wire: Wire) -> Leaves:
-    """Sums the codes over all members, each of which adds and broadcasts one chunk."""
+def _sum_codes(codes: Leaves, route: Route, wire: Wire) -> Leaves:
+    """Sums the codes over the members, each of which adds all or just one chunk."""
+    num_chunks = 1 if route == "gather" else wire.size
     # Pad so that every chunk fills a whole number of bytes.
-    vector, unravel = ravel(codes, num_chunks=_CODES_PER_BYTE * wire.size)
-    packed = wire.all_to_all(_pack_codes(vector.reshape(wire.size, -1)))
+    vector, unravel = ravel(codes, num_chunks=_CODES_PER_BYTE * num_chunks)
+    chunks = vector.reshape(num_chunks, -1)
+    # Shift the codes to 0, 1, 2 for bit packing.
+    packed = pack_bits((chunks + 1).astype(jnp.uint8), _CODE_BITS)
+    rows = wire.all_gather(packed[0]) if route == "gather" else wire.all_to_all(packed)
+    received = unpack_bits(rows, _CODE_BITS, chunks.shape[1]).astype(jnp.int8) - 1
     dtype = jnp.int8 if wire.size <= _MAX_INT8_MEMBERS else jnp.int16
-    chunk_total = jnp.sum(_unpack_codes(packed), axis=0, dtype=dtype)
-    return unravel(wire.all_gather(chunk_total).reshape(-1))
-
-
-def _pack_codes(codes: jax.Array) -> jax.Array:
-    """Shifts rows of codes to 0, 1, 2 and packs them into bytes."""
-    return pack_bits((codes + 1).astype(jnp.uint8), _CODE_BITS)
-
-
-def _unpack_codes(packed: jax.Array) -> jax.Array:
-    """Inverts `_pack_codes`."""
-    num_codes = packed.shape[1] * _CODES_PER_BYTE
-    return unpack_bits(packed, _CODE_BITS, num_codes).astype(jnp.int8) - 1
+    total = jnp.sum(received, axis=0, dtype=dtype)
+    return unravel(total if route == "gather" else wire.all_gather(total).reshape(-1))
 
 
 def _choose_route(num_members: int) -> tuple[Route, str]:

@@ -62,9 +62,8 @@ def asynchronous(
     Example:
         >>> from diamond.compiler.exchange.staleness import make_delay_distribution
         >>> from diamond.compiler.exchange.wire import mesh_wire
-        >>> delays = make_delay_distribution(
-        ...     distribution="uniform", mean=1.0, seed=0, bound=2
-        ... )
+        >>> from diamond.dsl.vocabulary import Delays
+        >>> delays = make_delay_distribution(Delays("uniform", mean=1.0), bound=2)
         >>> wire = mesh_wire("host", 4)
         >>> asynchronous(max_staleness=2, distribution=delays, wire=wire).equations[-1]
         'g <- mean[g]'

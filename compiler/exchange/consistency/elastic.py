@@ -92,9 +92,7 @@ def elastic(*, every: int = 10, rho: float = 0.9, wire: Wire) -> Rule:
 
     def mark_stale(state: ElasticState) -> ElasticState:
         """Records that an exchange over an outer axis has moved the replicas."""
-        if state.is_stale is None:
-            return state
-        return state._replace(is_stale=jnp.ones_like(state.is_stale))
+        return state._replace(is_stale=jax.tree.map(jnp.ones_like, state.is_stale))
 
     return Rule(
         subject="parameters",

@@ -162,7 +162,6 @@ def average_parameters(
         subject="parameters",
         every=every,
         init=init,
-        contribute=lambda params, old_params, state: params,
         apply_mean=lambda params, mean, old_params, state: (mean, state),
         equations=("x <- mean[x]",),
         begin=reset_anchor,

@@ -77,9 +77,7 @@ def pipelined(*, delay: int = 1) -> Rule:
     age = format_count(delay, "step")
     return Rule(
         subject="gradients",
-        every=1,
         init=init,
-        contribute=lambda gradients, params, state: gradients,
         apply_mean=apply_mean,
         equations=("m = mean[g]", f"g <- m of {age} ago, 0 at first"),
         pending_means=PENDING_MEANS,

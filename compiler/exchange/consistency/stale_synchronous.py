@@ -60,9 +60,8 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
     Example:
         >>> from diamond.compiler.exchange.staleness import make_delay_distribution
         >>> from diamond.compiler.exchange.wire import mesh_wire
-        >>> delays = make_delay_distribution(
-        ...     distribution="uniform", mean=1.0, seed=0, bound=3
-        ... )
+        >>> from diamond.dsl.vocabulary import Delays
+        >>> delays = make_delay_distribution(Delays("uniform", mean=1.0), bound=3)
         >>> stale_synchronous(distribution=delays, wire=mesh_wire("host", 4)).is_shared
         False
     """
@@ -104,7 +103,6 @@ def stale_synchronous(*, distribution: DelayDistribution, wire: Wire) -> Rule:
 
     return Rule(
         subject="gradients",
-        every=1,
         init=init,
         contribute=contribute,
         apply_mean=apply_mean,

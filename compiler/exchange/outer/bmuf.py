@@ -22,19 +22,15 @@ Block Training with Intra-block Parallel Optimization and Blockwise Model-Update
 Filtering, ICASSP 2016; default momentum 1 - 1/N, so that the N replicas' steps add up.
 """
 
-from typing import NamedTuple
-
 import jax
-import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import OuterOptimizer, Tree
+from diamond.compiler.exchange.contract import (
+    OuterMomentum,
+    OuterOptimizer,
+    Tree,
+    init_momentum,
+)
 from diamond.compiler.exchange.equations import format_sum
-
-
-class BmufState(NamedTuple):
-    """Holds the filtered update b, a pytree shaped like the parameters."""
-
-    momentum: Tree
 
 
 def bmuf(
@@ -53,15 +49,12 @@ def bmuf(
         num_replicas: Number of replicas N.
 
     Example:
-        >>> bmuf(nesterov=False, num_replicas=2).step(5.0, 2.0, BmufState(-2.0))
-        (2.0, BmufState(momentum=-3.0))
-        >>> bmuf(num_replicas=2).step(5.0, 2.0, BmufState(-2.0))
-        (1.5, BmufState(momentum=-3.0))
+        >>> bmuf(nesterov=False, num_replicas=2).step(5.0, 2.0, OuterMomentum(-2.0))
+        (2.0, OuterMomentum(momentum=-3.0))
+        >>> bmuf(num_replicas=2).step(5.0, 2.0, OuterMomentum(-2.0))
+        (1.5, OuterMomentum(momentum=-3.0))
     """
     decay = 1 - 1 / num_replicas if momentum is None else momentum
-
-    def init(params: Tree) -> BmufState:
-        return BmufState(jax.tree.map(jnp.zeros_like, params))
 
     def update_leaf(a: jax.Array, old_b: jax.Array, new_b: jax.Array) -> jax.Array:
         if not nesterov:
@@ -70,11 +63,11 @@ def bmuf(
         return a - decay * old_b + new_b + decay * new_b
 
     def step(
-        anchor: Tree, displacement: Tree, state: BmufState
-    ) -> tuple[Tree, BmufState]:
+        anchor: Tree, displacement: Tree, state: OuterMomentum
+    ) -> tuple[Tree, OuterMomentum]:
         old_b = state.momentum
         new_b = jax.tree.map(lambda b, d: decay * b - lr * d, old_b, displacement)
-        return jax.tree.map(update_leaf, anchor, old_b, new_b), BmufState(new_b)
+        return jax.tree.map(update_leaf, anchor, old_b, new_b), OuterMomentum(new_b)
 
     lookahead = format_sum((1, "a"), (-decay, "b"), (1, "b'"), (decay, "b'"))
     equations = (
@@ -82,4 +75,4 @@ def bmuf(
         f"x <- {lookahead}" if nesterov else "x <- a + b'",
         "b <- b'",
     )
-    return OuterOptimizer(init, step, is_mean=False, equations=equations)
+    return OuterOptimizer(init_momentum, step, is_mean=False, equations=equations)

@@ -15,19 +15,15 @@ References: A. Douillard et al., DiLoCo: Distributed Low-Communication Training 
 Language Models, arXiv 2311.08105, 2023; defaults lr 0.7, momentum 0.9.
 """
 
-from typing import NamedTuple
-
 import jax
-import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import OuterOptimizer, Tree
+from diamond.compiler.exchange.contract import (
+    OuterMomentum,
+    OuterOptimizer,
+    Tree,
+    init_momentum,
+)
 from diamond.compiler.exchange.equations import format_sum
-
-
-class NesterovState(NamedTuple):
-    """Holds the momentum buffer b, a pytree shaped like the parameters."""
-
-    momentum: Tree
 
 
 def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> OuterOptimizer:
@@ -39,16 +35,13 @@ def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> OuterOptimizer:
 
     Example:
         >>> outer = nesterov(lr=1.0, momentum=0.5)
-        >>> outer.step(5.0, 2.0, NesterovState(0.0))
-        (2.0, NesterovState(momentum=2.0))
+        >>> outer.step(5.0, 2.0, OuterMomentum(0.0))
+        (2.0, OuterMomentum(momentum=2.0))
     """
 
-    def init(params: Tree) -> NesterovState:
-        return NesterovState(jax.tree.map(jnp.zeros_like, params))
-
     def step(
-        anchor: Tree, displacement: Tree, state: NesterovState
-    ) -> tuple[Tree, NesterovState]:
+        anchor: Tree, displacement: Tree, state: OuterMomentum
+    ) -> tuple[Tree, OuterMomentum]:
         momenta = jax.tree.map(
             lambda b, d: momentum * b + d, state.momentum, displacement
         )
@@ -56,7 +49,7 @@ def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> OuterOptimizer:
         params = jax.tree.map(
             lambda a, d, b: a - lr * (d + momentum * b), anchor, displacement, momenta
         )
-        return params, NesterovState(momenta)
+        return params, OuterMomentum(momenta)
 
     # Equations for `diamondc explain`, with the hyperparameters filled in.
     direction = format_sum((1, "d"), (momentum, "b"))
@@ -65,4 +58,4 @@ def nesterov(*, lr: float = 0.7, momentum: float = 0.9) -> OuterOptimizer:
         f"b <- {format_sum((momentum, 'b'), (1, 'd'))}",
         f"x <- {format_sum((1, 'a'), (-lr, direction))}",
     )
-    return OuterOptimizer(init, step, is_mean=False, equations=equations)
+    return OuterOptimizer(init_momentum, step, is_mean=False, equations=equations)

@@ -19,19 +19,15 @@ References: J. Wang et al., SlowMo: Improving Communication-Efficient Distribute
 with Slow Momentum, arXiv 1910.00643, 2019.
 """
 
-from typing import NamedTuple
-
 import jax
-import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import OuterOptimizer, Tree
+from diamond.compiler.exchange.contract import (
+    OuterMomentum,
+    OuterOptimizer,
+    Tree,
+    init_momentum,
+)
 from diamond.compiler.exchange.equations import format_sum
-
-
-class SlowMoState(NamedTuple):
-    """Holds the momentum buffer b, a pytree shaped like the parameters."""
-
-    momentum: Tree
 
 
 def slowmo(*, lr: float = 1.0, momentum: float = 0.5) -> OuterOptimizer:
@@ -43,25 +39,22 @@ def slowmo(*, lr: float = 1.0, momentum: float = 0.5) -> OuterOptimizer:
             0.4 to 0.8, with smaller values for fewer replicas.
 
     Example:
-        >>> slowmo(lr=1.0, momentum=0.5).step(5.0, 2.0, SlowMoState(2.0))
-        (2.0, SlowMoState(momentum=3.0))
+        >>> slowmo(lr=1.0, momentum=0.5).step(5.0, 2.0, OuterMomentum(2.0))
+        (2.0, OuterMomentum(momentum=3.0))
     """
 
-    def init(params: Tree) -> SlowMoState:
-        return SlowMoState(jax.tree.map(jnp.zeros_like, params))
-
     def step(
-        anchor: Tree, displacement: Tree, state: SlowMoState
-    ) -> tuple[Tree, SlowMoState]:
+        anchor: Tree, displacement: Tree, state: OuterMomentum
+    ) -> tuple[Tree, OuterMomentum]:
         momenta = jax.tree.map(
             lambda b, d: momentum * b + d, state.momentum, displacement
         )
         params = jax.tree.map(lambda a, b: a - lr * b, anchor, momenta)
-        return params, SlowMoState(momenta)
+        return params, OuterMomentum(momenta)
 
     # Equations for `diamondc explain`, with the hyperparameters filled in.
     equations = (
         f"b <- {format_sum((momentum, 'b'), (1, 'd'))}",
         f"x <- {format_sum((1, 'a'), (-lr, 'b'))}",
     )
-    return OuterOptimizer(init, step, is_mean=False, equations=equations)
+    return OuterOptimizer(init_momentum, step, is_mean=False, equations=equations)

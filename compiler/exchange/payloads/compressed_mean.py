@@ -48,6 +48,7 @@ from diamond.compiler.exchange.payloads.bucket import (
     unpack,
 )
 from diamond.compiler.exchange.payloads.finite_sums import make_prescale
+from diamond.compiler.exchange.payloads.owners import select_local_row, send_to_owners
 from diamond.compiler.exchange.payloads.uncompressed import average_uncompressed
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route
@@ -57,18 +58,27 @@ from diamond.compiler.random_bits import Stream, make_key
 # program size on large axes.
 MAX_UNROLLED_MEMBERS = 16
 
+_EXACT_MEAN = Compressor(
+    init=lambda values: (),
+    mean=lambda values, state, wire, pattern: (average_uncompressed(values, wire), ()),
+    equations=("{y} = mean of {x}",),
+    route="sum",
+    reason="an all-reduce can sum the values",
+    is_exact=True,
+)
+
 
 class FeedbackState(NamedTuple):
     """Per-member error-feedback state. Fields that a codec does not need are None.
 
     Attributes:
-        worker: `[n]`, the residual e of this member's packed values.
-        server: `[n / N]`, the residual s of the chunk that this member averages.
+        residual: `[n]`, the error e in this member's packed values.
+        chunk_residual: `[n / N]`, the error s in the chunk that this member averages.
         num_rounds: `uint32[]`, exchanges so far, which seed stochastic codecs.
     """
 
-    worker: jax.Array | None
-    server: jax.Array | None
+    residual: jax.Array | None
+    chunk_residual: jax.Array | None
     num_rounds: jax.Array | None = None
 
 
@@ -79,19 +89,9 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
         codec: Encoding applied to all leaves, packed into one vector.
         num_members: Number of members along the axis, which determines the route.
     """
-    route, reason = _choose_route(codec, num_members)
-    if route == "sum":
-        return Compressor(
-            init=lambda values: (),
-            mean=lambda values, _, wire, pattern: (
-                average_uncompressed(values, wire),
-                (),
-            ),
-            equations=("{y} = mean of {x}",),
-            route="sum",
-            reason=reason,
-            is_exact=True,
-        )
+    if codec.is_exact:
+        return _EXACT_MEAN
+    route, reason = _choose_route(num_members)
     num_chunks = num_members if route == "two_phase" else 1
 
     def make_layout(values: Leaves) -> Bucket:
@@ -106,11 +106,8 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
             return FeedbackState(None, None, num_rounds)
         dtype = jax.tree.leaves(values)[0].dtype
         size = make_layout(values).size
-        return FeedbackState(
-            worker=jnp.zeros(size, dtype),
-            server=None if route == "gather" else jnp.zeros(size // num_chunks, dtype),
-            num_rounds=num_rounds,
-        )
+        chunk = None if route == "gather" else jnp.zeros(size // num_chunks, dtype)
+        return FeedbackState(jnp.zeros(size, dtype), chunk, num_rounds)
 
     def mean(
         values: Leaves, state: FeedbackState, wire: Wire, pattern: int
@@ -121,45 +118,34 @@ def compressed_mean(codec: Codec, num_members: int) -> Compressor:
         counts = find_block_counts(codec, bucket)
         vector_codec = with_block_counts(codec, counts)
         vector = pack(values, bucket)
-        key = make_rounding_key(state.num_rounds, wire)
-        payload, residual = encode_with_residual(
-            vector, state.worker, vector_codec, key
-        )
+        residual, chunk_residual, num_rounds = state
+        key = make_rounding_key(num_rounds, wire)
+        payload, residual = encode_with_residual(vector, residual, vector_codec, key)
         if route == "gather":
             payloads = jax.tree.map(wire.all_gather, payload)
-            vector = average_payloads(payloads, num_members, vector_codec, vector.dtype)
+            vector = average_payloads(payloads, vector_codec, vector.dtype)
         else:
-            vector, state = _average_in_two_phases(
-                payload, counts, state, codec, wire, vector.dtype
+            chunk, chunk_codec = average_local_chunk(
+                payload, counts, codec, wire, vector.dtype
             )
-        state = FeedbackState(residual, state.server, increment_count(state.num_rounds))
+            # Offset the rank, so that the two phases round with independent noise.
+            key = make_rounding_key(num_rounds, wire, offset=num_members)
+            payload, chunk_residual = encode_with_residual(
+                chunk, chunk_residual, chunk_codec, key
+            )
+            payload = jax.tree.map(
+                lambda x: wire.all_gather(x).reshape(-1, *x.shape[1:]), payload
+            )
+            # The payload now spans all chunks, so `chunk_codec` does not apply. The
+            # generic codec may decode padding to nonzero values, which `unpack` drops.
+            vector = codec.decode(payload, vector.dtype)
+        state = FeedbackState(residual, chunk_residual, increment_count(num_rounds))
         return unpack(vector, bucket, values), state
 
     equations = _format_equations(codec, route)
     return Compressor(
         init, mean, equations, route, reason, skip_reason=codec.skip_reason
     )
-
-
-def _average_in_two_phases(
-    payload: Payload,
-    counts: jax.Array | None,
-    state: FeedbackState,
-    codec: Codec,
-    wire: Wire,
-    dtype: DTypeLike,
-) -> tuple[jax.Array, FeedbackState]:
-    """Returns the mean of the payloads, and `state` with the new server residual."""
-    chunk, chunk_codec = average_local_chunk(payload, counts, codec, wire, dtype)
-    # Offset the rank, so that the rounding noise is independent of the first phase's.
-    key = make_rounding_key(state.num_rounds, wire, offset=wire.size)
-    payload, residual = encode_with_residual(chunk, state.server, chunk_codec, key)
-    payload = jax.tree.map(
-        lambda x: wire.all_gather(x).reshape(-1, *x.shape[1:]), payload
-    )
-    # The gathered payload spans all chunks, so `chunk_codec` does not apply. The
-    # generic codec may decode padding to nonzero values, which `unpack` drops.
-    return codec.decode(payload, dtype), state._replace(server=residual)
 
 
 def find_block_counts(codec: Codec, bucket: Bucket) -> jax.Array | None:
@@ -180,7 +166,7 @@ def increment_count(num_rounds: jax.Array | None) -> jax.Array | None:
 
 
 def encode_with_residual(
-    vector: jax.Array, residual: jax.Array | None, codec: Codec, key: jax.Array
+    vector: jax.Array, residual: jax.Array | None, codec: Codec, key: jax.Array | None
 ) -> tuple[Payload, jax.Array | None]:
     """Encodes a vector with error feedback.
 
@@ -198,7 +184,7 @@ def encode_with_residual(
     compensated = vector + residual
     payload = codec.encode(compensated, key)
     if codec.round_trip is not None:
-        return payload, compensated - codec.round_trip(compensated, key)
+        return payload, compensated - codec.round_trip(compensated)
     return payload, compensated - codec.decode(payload, vector.dtype)
 
 
@@ -208,36 +194,38 @@ def average_local_chunk(
     codec: Codec,
     wire: Wire,
     dtype: DTypeLike,
+    num_owners: int | None = None,
 ) -> tuple[jax.Array, Codec]:
     """Reduce-scatters encoded values, which is the first of the two phases.
 
     Args:
-        payload: This member's encoded vector, divisible into `wire.size` chunks.
+        payload: This member's encoded vector, divisible into one chunk per owner.
         counts: Result of `find_block_counts` for the full vector.
         codec: Codec that produced the payload, before `with_block_counts`.
         wire: Collectives over the axis.
         dtype: Dtype to decode and accumulate in.
+        num_owners: Number of members S that receive a chunk. None means all.
 
     Returns:
-        The mean of this member's chunk, `[n / N]`, and the codec specialized to it.
+        The mean of this member's chunk, `[n / S]`, and the codec specialized to it.
     """
+    num_chunks = num_owners or wire.size
     if counts is not None:
-        counts = counts.reshape(wire.size, -1)[wire.rank()]
+        counts = select_local_row(counts.reshape(num_chunks, -1), wire)
     chunk_codec = with_block_counts(codec, counts)
+    # Chunks are block-aligned, so an owner can decode its chunk in isolation.
     payloads = jax.tree.map(
-        lambda x: wire.all_to_all(x.reshape(wire.size, -1, *x.shape[1:])),
-        payload,
+        lambda x: send_to_owners(x.reshape(num_chunks, -1, *x.shape[1:]), wire), payload
     )
-    return average_payloads(payloads, wire.size, chunk_codec, dtype), chunk_codec
+    return average_payloads(payloads, chunk_codec, dtype), chunk_codec
 
 
-def average_payloads(
-    payloads: Payload, num_members: int, codec: Codec, dtype: DTypeLike
-) -> jax.Array:
+def average_payloads(payloads: Payload, codec: Codec, dtype: DTypeLike) -> jax.Array:
     """Decodes and averages one payload per member, stacked along the leading dim.
 
     The sum runs in rank order, so every member computes a bitwise identical result.
     """
+    num_members = len(jax.tree.leaves(payloads)[0])
     prescale, power = make_prescale(num_members)
 
     def add(total: jax.Array, payload: Payload) -> tuple[jax.Array, None]:
@@ -252,10 +240,8 @@ def average_payloads(
     return (total * (power * (1 / num_members))).astype(dtype)
 
 
-def _choose_route(codec: Codec, num_members: int) -> tuple[Route, str]:
-    """Returns the cheapest route and an explanation for display."""
-    if codec.is_exact:
-        return "sum", "an all-reduce can sum the values"
+def _choose_route(num_members: int) -> tuple[Route, str]:
+    """Returns the cheaper route for encoded values, and an explanation for display."""
     if num_members == 1:
         return "gather", SINGLE_MEMBER_REASON
     if num_members == 2:
@@ -267,17 +253,17 @@ def _choose_route(codec: Codec, num_members: int) -> tuple[Route, str]:
 
 def make_rounding_key(
     num_rounds: jax.Array | None, wire: Wire, offset: int = 0
-) -> jax.Array:
+) -> jax.Array | None:
     """Returns this member's stochastic-rounding key for the current exchange.
 
     Args:
-        num_rounds: Number of exchanges so far. None yields a dummy key, for
-            deterministic codecs.
+        num_rounds: Number of exchanges so far. None for a deterministic codec, which
+            needs no key.
         wire: The mesh axis, which supplies the seed and the rank.
         offset: Added to the rank to get a second, independent key.
     """
     if num_rounds is None:
-        return jnp.zeros((), jnp.uint32)
+        return None
     return make_key(wire.derive_seed(Stream.ROUNDING), num_rounds, wire.rank() + offset)
 
 

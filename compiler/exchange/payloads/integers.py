@@ -11,6 +11,7 @@ Packing thus needs only vector shifts, and no byte spans two blocks.
 
 import functools
 import operator
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -21,6 +22,18 @@ from diamond.compiler.exchange.payloads.bucket import round_up
 SMALLEST_SCALE = 2.0**-126
 # With more halvings in one fusion, XLA's CPU backend materializes the operands.
 _MAX_HALVINGS = 4
+
+
+class ScaledCodes(NamedTuple):
+    """The payload of a vector that is quantized block by block.
+
+    Attributes:
+        codes: One small integer per value. Codes from `pack_bits` have a row per block.
+        scales: `float32[num_blocks]`, the magnitude that each block's codes refer to.
+    """
+
+    codes: jax.Array
+    scales: jax.Array
 
 
 def max_abs(blocks: jax.Array) -> jax.Array:

@@ -14,6 +14,7 @@ import jax
 
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.exchange.payloads.bucket import Bucket, make_bucket, pack, unpack
+from diamond.compiler.exchange.payloads.uncompressed import merge_leaves, select_leaves
 
 
 class LeafGroup(NamedTuple):
@@ -59,9 +60,8 @@ def make_group_bucket(values: Leaves, group: LeafGroup, num_owners: int) -> Buck
 
 def pack_rows(values: Leaves, group: LeafGroup, num_owners: int) -> jax.Array:
     """Packs a group of leaves into `[S, m]`, with one row per owner."""
-    leaves = [values[i] for i in group.indices]
     bucket = make_group_bucket(values, group, num_owners)
-    return pack(leaves, bucket).reshape(num_owners, -1)
+    return pack(select_leaves(values, group.indices), bucket).reshape(num_owners, -1)
 
 
 def unpack_rows(
@@ -74,8 +74,7 @@ def unpack_rows(
         bucket = make_group_bucket(template, group, len(rows))
         stop = start + bucket.size // len(rows)
         vector = rows[:, start:stop].reshape(-1)
-        unpacked = unpack(vector, bucket, [template[i] for i in group.indices])
-        for index, leaf in zip(group.indices, unpacked, strict=True):
-            leaves[index] = leaf
+        unpacked = unpack(vector, bucket, select_leaves(template, group.indices))
+        leaves = merge_leaves(unpacked, leaves)
         start = stop
     return leaves

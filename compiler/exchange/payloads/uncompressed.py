@@ -7,7 +7,7 @@ cheap to send and sensitive to error. `exempt_leaves` wraps a compressor much as
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
@@ -155,12 +155,12 @@ def describe_uncompressed(reasons: Mapping[int, str], num_leaves: int) -> str:
     return f"{len(reasons)} of {num_leaves} tensors are sent uncompressed: {summary}"
 
 
-def select_leaves(values: Leaves, indices: frozenset[int]) -> Leaves:
+def select_leaves(values: Leaves, indices: Container[int]) -> Leaves:
     """Keeps the leaves at `indices` and replaces all others with None."""
     return [leaf if index in indices else None for index, leaf in enumerate(values)]
 
 
-def omit_leaves(values: Leaves, indices: frozenset[int]) -> Leaves:
+def omit_leaves(values: Leaves, indices: Container[int]) -> Leaves:
     """Replaces the leaves at `indices` with None, the complement of `select_leaves`."""
     return [None if index in indices else leaf for index, leaf in enumerate(values)]
 

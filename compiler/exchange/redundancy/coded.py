@@ -34,7 +34,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.compiler.exchange.contract import Leaves, Rule
-from diamond.compiler.exchange.stragglers import sample_late_members
+from diamond.compiler.exchange.stragglers import sample_stragglers
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.random_bits import Stream
@@ -54,7 +54,7 @@ def coded(*, num_stragglers: int, wire: Wire) -> Rule:
     """Returns a consistency rule that uses one on-time gradient from each group.
 
     Args:
-        num_stragglers: Number of members s that are late at each step.
+        num_stragglers: Number of stragglers s at each step.
         wire: The mesh axis, whose size must be a multiple of `num_stragglers + 1`.
 
     Example:
@@ -67,10 +67,10 @@ def coded(*, num_stragglers: int, wire: Wire) -> Rule:
     def contribute(gradients: Leaves, params: Leaves, state: CodedState) -> Leaves:
         """Keeps the gradients only on the first on-time member of each group."""
         seed = wire.derive_seed(Stream.STRAGGLERS)
-        is_late = sample_late_members(state.clock, num_stragglers, seed, wire.size)
+        is_straggler = sample_stragglers(state.clock, num_stragglers, seed, wire.size)
         group_index, rank_in_group = jnp.divmod(wire.rank(), group_size)
         # The argmin of a boolean mask is the first False.
-        first_on_time = jnp.argmin(is_late.reshape(-1, group_size)[group_index])
+        first_on_time = jnp.argmin(is_straggler.reshape(-1, group_size)[group_index])
         is_used = rank_in_group == first_on_time.astype(rank_in_group.dtype)
         # Multiplying by 0 instead would let a straggler's NaN through.
         return [jnp.where(is_used, group_size * leaf, 0) for leaf in gradients]
@@ -82,7 +82,6 @@ def coded(*, num_stragglers: int, wire: Wire) -> Rule:
 
     return Rule(
         subject="gradients",
-        every=1,
         init=lambda params, mean: CodedState(jnp.zeros((), jnp.uint32)),
         contribute=contribute,
         apply_mean=apply_mean,

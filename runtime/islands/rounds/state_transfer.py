@@ -24,7 +24,8 @@ from diamond.runtime.checkpoints import leaves, resize
 from diamond.runtime.islands.messages import Array
 
 # Names of the private fields in the states of consistency rules and codecs.
-_DRIFT_FIELDS, _RESIDUAL_FIELDS = {"correction"}, {"residual", "worker", "server"}
+_DRIFT_FIELDS = {"correction"}
+_RESIDUAL_FIELDS = {"residual", "residuals", "chunk_residual"}
 
 
 def export_shared_state(state: State, axis: str) -> list[Array]:

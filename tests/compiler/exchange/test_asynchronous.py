@@ -11,12 +11,13 @@ from diamond.compiler.exchange.consistency.synchronous import synchronous
 from diamond.compiler.exchange.staleness import make_delay_distribution
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.random_bits import Stream, make_key, uniform
+from diamond.dsl.vocabulary import Delays
 from tests.compiler.exchange.members import AXIS
 from tests.compiler.exchange.numpy_codecs import seed_of
 from tests.compiler.exchange.test_staleness import delays_of
 from tests.compiler.exchange.training import LR, SIZE, START, gradient, trained
 
-LAW = make_delay_distribution(distribution="geometric", mean=2.0, seed=6, bound=3)
+LAW = make_delay_distribution(Delays("geometric", mean=2.0, seed=6), bound=3)
 
 
 def _asynchronous(compensation="none", law=LAW, most=3):
@@ -84,16 +85,12 @@ def test_copies_are_equal_bit_for_bit(rule_of) -> None:
     "rule_of",
     [
         _asynchronous(
-            law=make_delay_distribution(
-                distribution="uniform", mean=2.0, seed=1, bound=0
-            ),
+            law=make_delay_distribution(Delays("uniform", mean=2.0, seed=1), bound=0),
             most=0,
         ),
         _asynchronous(
             "dc",
-            law=make_delay_distribution(
-                distribution="constant", mean=0.0, seed=1, bound=2
-            ),
+            law=make_delay_distribution(Delays("constant", mean=0.0, seed=1), bound=2),
         ),
         lambda wire: hogwild(max_staleness=0, wire=wire),
     ],
@@ -108,7 +105,7 @@ def test_without_staleness_it_is_synchronous(rule_of) -> None:
 def test_a_constant_delay_is_stable_up_to_the_known_learning_rate(delay) -> None:
     """With x <- x - e h x(t - tau), x tends to 0 iff e h < 2 sin(pi / (4 tau + 2))."""
     law = make_delay_distribution(
-        distribution="constant", mean=float(delay), seed=0, bound=delay
+        Delays("constant", mean=float(delay), seed=0), bound=delay
     )
     rule = asynchronous(
         max_staleness=delay, distribution=law, wire=MessageRecorder().wire(AXIS, 1)

@@ -17,7 +17,7 @@ from hypothesis.extra import numpy as arrays
 
 from diamond.compiler.exchange.tables import CODECS, make_codec
 from diamond.compiler.random_bits import make_key
-from diamond.dsl.vocabulary import Cast, Int4, Int8, NoCompression, Qsgd, Sign
+from diamond.dsl.vocabulary import Cast, Int4, Int8, NoCompression, Qsgd, Sign, TopK
 from tests.compiler.exchange import numpy_codecs
 
 # Terms with the bytes of 96 of their values on the wire.
@@ -116,7 +116,7 @@ def test_blocks_are_coded_alone(term) -> None:
 def test_the_way_without_the_payload_ends_at_the_same(term) -> None:
     codec = make_codec(term)
     if codec.round_trip is not None:
-        short = jax.jit(codec.round_trip)(jnp.asarray(VECTOR), KEY)
+        short = jax.jit(codec.round_trip)(jnp.asarray(VECTOR))
         assert np.array_equal(short, _through(term, VECTOR))
 
 
@@ -198,3 +198,8 @@ def test_cast_clips_to_the_type_s_range() -> None:
     wide = np.array([1e30, -1e30], np.float32)
     assert _through(Cast(to="fp16"), wide).tolist() == [65504.0, -65504.0]
     assert _through(Cast(to="fp8_e4m3"), wide).tolist() == [448.0, -448.0]
+
+
+def test_a_compression_without_a_row_is_told_where_to_add_one() -> None:
+    with pytest.raises(ValueError, match=r"TopK.* has no row .*tables\.py.* Int8"):
+        make_codec(TopK())

@@ -157,13 +157,13 @@ def test_warming_up_is_adam() -> None:
 def test_residuals_are_zero_until_signs_cross() -> None:
     adam, rounds = AdamBetas(B1, B2), drawn(2, rounds=3)
     _, warm = exchanged(onebit(is_warmup=True, adam=adam, num_members=2), rounds)
-    assert not warm.residual.worker.any()
+    assert not warm.residual.residual.any()
     signed = onebit(is_warmup=False, adam=adam, num_members=2)
 
     def go_on(wire, state, values):
         return signed.mean(values, state, wire, 0)[1]
 
-    assert over_members(go_on, warm, rounds[0]).residual.worker.any()
+    assert over_members(go_on, warm, rounds[0]).residual.residual.any()
 
 
 def test_what_never_had_a_gradient_stands_still() -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.exchange.payloads.owners import send_to_owners
-from diamond.compiler.exchange.stragglers import sample_late_members
+from diamond.compiler.exchange.stragglers import sample_stragglers
 from diamond.compiler.random_bits import Stream
 from diamond.dsl.vocabulary import (
     Asynchronous,
@@ -175,7 +175,7 @@ def test_the_bill_is_that_of_the_busiest_member(shards, messages) -> None:
 def test_backup_is_the_mean_of_the_timely(backup) -> None:
     rounds = drawn(4, rounds=3, shapes=SHAPES)
     found = _served(ParameterServer(backup=backup), NONE, rounds)
-    choose = jax.jit(sample_late_members, static_argnums=(1, 2, 3))
+    choose = jax.jit(sample_stragglers, static_argnums=(1, 2, 3))
     for count, (values, made) in enumerate(zip(rounds, found, strict=True)):
         seed = seed_of(Stream.STRAGGLERS)
         key = [mixed(mixed(seed) + count & WORD) + member for member in range(4)]

@@ -61,7 +61,7 @@ def test_a_mean_is_over_the_values_and_not_over_the_padding() -> None:
         for made in means_of(compressor, [ones] * 3):
             for leaf in made:
                 np.testing.assert_array_equal(leaf, np.ones_like(leaf))
-        assert not state.worker.any()
+        assert not state.residual.any()
 
 
 def test_of_no_two_scales_is_one_spoilt_by_a_neighbour_s_padding() -> None:

@@ -6,10 +6,11 @@ import pytest
 from diamond.compiler.exchange.consistency.stale_synchronous import stale_synchronous
 from diamond.compiler.exchange.consistency.synchronous import synchronous
 from diamond.compiler.exchange.staleness import make_delay_distribution
+from diamond.dsl.vocabulary import Delays
 from tests.compiler.exchange.test_staleness import delays_of
 from tests.compiler.exchange.training import LR, SIZE, START, gradient, trained
 
-LAW = make_delay_distribution(distribution="uniform", mean=2.0, seed=1, bound=3)
+LAW = make_delay_distribution(Delays("uniform", mean=2.0, seed=1), bound=3)
 
 
 def _stale(law):
@@ -41,7 +42,7 @@ def test_copies_differ_and_none_is_silent_for_longer_than_the_bound() -> None:
 
 
 def test_a_bound_of_zero_is_synchronous() -> None:
-    never = make_delay_distribution(distribution="uniform", mean=2.0, seed=1, bound=0)
+    never = make_delay_distribution(Delays("uniform", mean=2.0, seed=1), bound=0)
     late, tight = trained(_stale(never)), trained(lambda wire: synchronous())
     np.testing.assert_array_equal(late.x, tight.x)
 

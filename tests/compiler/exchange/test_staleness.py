@@ -12,6 +12,7 @@ from diamond.compiler.exchange.staleness import (
     read_version,
 )
 from diamond.compiler.random_bits import Stream, make_key, uniform
+from diamond.dsl.vocabulary import Delays
 from tests.compiler.exchange.members import over_members
 from tests.compiler.exchange.numpy_codecs import seed_of
 
@@ -40,7 +41,7 @@ def delays_of(law, size, steps):
     ],
 )
 def test_delays_follow_their_law_cut_off_at_the_bound(law, mean, most, shares) -> None:
-    made = make_delay_distribution(distribution=law, mean=mean, seed=3, bound=most)
+    made = make_delay_distribution(Delays(law, mean=mean, seed=3), bound=most)
     found = delays_of(made, size=2, steps=600)
     counts = np.bincount(found.ravel(), minlength=len(shares)) / found.size
     assert len(counts) == len(shares)
@@ -49,7 +50,7 @@ def test_delays_follow_their_law_cut_off_at_the_bound(law, mean, most, shares) -
 
 def test_a_delay_is_a_function_of_seed_axis_step_and_member() -> None:
     found = delays_of(
-        make_delay_distribution(distribution="uniform", mean=2.0, seed=7, bound=4),
+        make_delay_distribution(Delays("uniform", mean=2.0, seed=7), bound=4),
         size=4,
         steps=9,
     )
@@ -62,7 +63,7 @@ def test_a_delay_is_a_function_of_seed_axis_step_and_member() -> None:
 
 def test_a_seed_of_more_than_32_bits_wraps() -> None:
     laws = [
-        make_delay_distribution(distribution="uniform", mean=2.0, seed=s, bound=4)
+        make_delay_distribution(Delays("uniform", mean=2.0, seed=s), bound=4)
         for s in (5, 5 + 2**32, 6)
     ]
     same, wrapped, other = (delays_of(law, size=2, steps=20) for law in laws)

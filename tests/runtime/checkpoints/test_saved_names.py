@@ -28,9 +28,7 @@ COMPILED = {
         "clock wait gradients"
     ),
     "exchange.consistency.streaming:StreamingState": "anchor moved outer sent",
-    "exchange.outer.bmuf:BmufState": "momentum",
-    "exchange.outer.nesterov:NesterovState": "momentum",
-    "exchange.outer.slowmo:SlowMoState": "momentum",
+    "exchange.contract:OuterMomentum": "momentum",
     "exchange.payloads.compressed_mean:FeedbackState": "worker server uses",
     "exchange.payloads.uncompressed:DenseMomentum": "dense coded",
     "exchange.redundancy.coded:CodedState": "clock",
