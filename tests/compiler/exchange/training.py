@@ -18,7 +18,7 @@ from diamond.compiler.exchange.compression.none import none
 from diamond.compiler.exchange.contract import Rule
 from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
 from diamond.compiler.exchange.wire import Wire, mesh_wire
-from diamond.compiler.plan import Agreement, Exchange
+from diamond.compiler.plan import Agreement, Exchange, TensorSpec
 from diamond.compiler.step.bound_exchanges import BoundExchange
 from diamond.compiler.step.member_step import init_state, run_step
 from diamond.compiler.step.replica_gradient import shard_model
@@ -63,7 +63,8 @@ def trained(
     wire = mesh_wire(AXIS, size)
     part = _part(rule_of(wire), wire)
     task = _task(optimizer or optax.sgd(LR))
-    whole = shard_model((), (), task)
+    tensors = tuple(TensorSpec(str(i), s, "float32") for i, s in enumerate(SHAPES))
+    whole = shard_model((), tensors, task)
     first = jax.tree.map(lambda leaf: jnp.stack([leaf] * size), _leaves(START))
     arrays = _mapped(
         lambda params: init_state(params, None, task, whole, (part,)), size
