@@ -5,6 +5,7 @@ import pytest
 from jax._src.interpreters import mlir
 
 import diamond
+from diamond.compiler.compat import make_mesh
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.dsl.load import load_text
 from tests.helpers import compiled
@@ -33,3 +34,22 @@ def test_a_step_lowers_to_the_same_text_as_without_sharing(monkeypatch):
     shared = lower_step()
     monkeypatch.setattr(mlir, "_cached_lowering_miss", compiled._lower_equation)
     assert lower_step() == shared
+
+
+@pytest.mark.skipif(
+    not compiled.SHARES_EQUATIONS, reason=f"nothing is shared on jax {jax.__version__}"
+)
+def test_a_partly_manual_mesh_keeps_its_sharding_constraints(monkeypatch):
+    mesh = make_mesh((2, 2), ("site", "chip"), jax.devices()[:4])
+    specs = {"in_specs": jax.P(), "out_specs": jax.P()}
+    x = jax.ShapeDtypeStruct((3, 11), "float32")
+
+    def lower(*manual_axes):
+        square = jax.shard_map(
+            lambda x: x * x, mesh=mesh, axis_names=set(manual_axes), **specs
+        )
+        return jax.jit(square).lower(x).as_text()
+
+    shared = lower("site"), lower("site", "chip")
+    monkeypatch.setattr(mlir, "_cached_lowering_miss", compiled._lower_equation)
+    assert (lower("site"), lower("site", "chip")) == shared

@@ -39,16 +39,23 @@ def _get_context(thread: int) -> mlir.ir.Context:
     return _make_context()
 
 
+def _adds_constraints(mesh: jax.sharding.AbstractMesh) -> bool:
+    return not (mesh.empty or mesh.are_all_axes_manual or mesh.are_all_axes_auto)
+
+
 def _lower_equation_once(module, equation, module_key, operands, /, **params):
     types = tuple((x.shape, x.dtype) for x in operands if hasattr(x, "dtype"))
     if (
         equation.primitive.name not in SELF_CONTAINED
-        # PRNG keys, and arrays over explicit axes, are lowered with their shardings.
+        # With symbolic shapes, every equation takes the dims as extra operands.
+        or module.shape_poly_state.dim_vars
+        # PRNG keys, and arrays on some meshes, are lowered with their shardings.
         or not all(isinstance(dtype, np.dtype) for _, dtype in types)
-        or equation.outvars[0].aval.sharding.mesh.explicit_axes
+        or _adds_constraints(equation.outvars[0].aval.sharding.mesh)
     ):
         return _lower_equation(module, equation, module_key, operands, **params)
-    key = module.context, equation.primitive, types, module_key.params
+    target = module.context, module_key.platforms
+    key = target, equation.primitive, types, module_key.params
     if key not in lowered_equations:
         lowered = _lower_equation(module, equation, module_key, operands, **params)
         lowered_equations[key] = lowered
