@@ -2,7 +2,7 @@
 
 Each of the N devices along the axis processes a different shard of the batch and holds
 E/N of each layer's E experts. All other parameters are replicated. This module
-assigns tokens to experts and moves them there, for the `Mixture` layer.
+assigns tokens to the slots of experts, for the `Mixture` layer.
 
 Given router weights R of shape `[width, E]`, the output for a token x is
 
@@ -60,23 +60,10 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.dsl.vocabulary.parallelism import Expert
 
 # Logical name of the parameter dim that stacks experts.
 EXPERT_DIM = "expert"
-
-
-class ExpertGroup(DeviceGroup):
-    """The N devices that split the experts. Methods must run inside `shard_map`."""
-
-    def to_experts(self, inputs: jax.Array) -> jax.Array:
-        """Sends tokens to their experts: `[E, C, width]` -> `[E/N, N C, width]`."""
-        return self.all_to_all(inputs, 0, 1)
-
-    def from_experts(self, outputs: jax.Array) -> jax.Array:
-        """Sends expert outputs back: `[E/N, N C, width]` -> `[E, C, width]`."""
-        return self.all_to_all(outputs, 1, 0)
 
 
 class ExpertSlots(NamedTuple):

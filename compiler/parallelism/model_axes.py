@@ -9,7 +9,7 @@ device group for its collectives. Parameter dims are identified by logical names
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from diamond.compiler.parallelism.expert import EXPERT_DIM, ExpertGroup
+from diamond.compiler.parallelism.expert import EXPERT_DIM
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.sequence import SequenceGroup
@@ -39,7 +39,7 @@ class ModelAxes(NamedTuple):
 
     tensor: DeviceGroup | None = None
     sequence: SequenceGroup | None = None
-    expert: ExpertGroup | None = None
+    expert: DeviceGroup | None = None
     features: DeviceGroup | None = None
 
     def local_size(self, name: str, size: int) -> int:
@@ -84,7 +84,7 @@ def find_model_axes(axes: Sequence[MeshAxis]) -> ModelAxes:
                 group = SequenceGroup(name, size, scope, method)
                 groups = groups._replace(sequence=group)
             case vocabulary.Expert():
-                groups = groups._replace(expert=ExpertGroup(name, size, scope))
+                groups = groups._replace(expert=DeviceGroup(name, size, scope))
             case vocabulary.Features():
                 groups = groups._replace(features=DeviceGroup(name, size, scope))
     return groups

@@ -57,7 +57,6 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.slots import UNUSED, StageTick, assign_slots
-from diamond.compiler.parallelism.stages.split_backward import split_backward
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.stages.stage import (
     Stage,
@@ -117,10 +116,6 @@ def pipeline_value_and_grad(
         }
         local_vars = _select_local_variables(group, variables, blocks)
         stage = Stage(table, parts, grad_scale, ends, blocks, microbatches, local_vars)
-        if table.splits_backward:
-            x = stage.activation_shape()
-            split = split_backward(stage.apply_stateless_chunk, blocks, x)
-            stage = stage._replace(split_backward=split)
 
         # Warmup, steady state and cooldown are separate scans, since the first and the
         # last communicate in one direction only.
@@ -156,13 +151,12 @@ def _run_tick(
 
     # The permutes must be outside the switch: a permute waits for the devices of all
     # stages, and these take different branches.
-    inputs, gradients = carry.buffers.inputs, carry.buffers.gradients
+    inputs, gradients = carry.inputs, carry.gradients
     if ticks.sends_forward:
         inputs = transfer(outbox.activation, 1, inputs, tick.recv_input_slot)
     if ticks.sends_backward:
         gradients = transfer(outbox.gradient, -1, gradients, tick.recv_gradient_slot)
-    buffers = carry.buffers._replace(inputs=inputs, gradients=gradients)
-    return carry._replace(buffers=buffers), None
+    return carry._replace(inputs=inputs, gradients=gradients), None
 
 
 def _select_local_variables(

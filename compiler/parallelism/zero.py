@@ -56,7 +56,7 @@ import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.exchange.contract import Leaves, Tree
-from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.group import DeviceGroup, apply_linear
 from diamond.compiler.parallelism.layers.precision import (
     move_as_bits,
     round_to_bf16,
@@ -102,16 +102,12 @@ class ZeroGroup(DeviceGroup):
 
     def select_shards(self, params: Tree) -> Tree:
         """Slices this device's shards from full parameters, without communication."""
-
-        def take_shard(x: jax.Array, dim: int | None) -> jax.Array:
-            if dim is None:
-                return x
-            length = x.shape[dim] // self.size
-            return jax.lax.dynamic_slice_in_dim(x, self.rank * length, length, dim)
-
         leaves, treedef = jax.tree.flatten(params)
-        pairs = zip(leaves, self.dims, strict=True)
-        return jax.tree.unflatten(treedef, [take_shard(x, dim) for x, dim in pairs])
+        for i, (x, dim) in enumerate(zip(leaves, self.dims, strict=True)):
+            if dim is not None:
+                size = x.shape[dim] // self.size
+                leaves[i] = jax.lax.dynamic_slice_in_dim(x, self.rank * size, size, dim)
+        return jax.tree.unflatten(treedef, leaves)
 
     def all_gather(self, shards: Tree) -> Tree:
         """Assembles the full parameters from the shards of all devices."""
@@ -185,15 +181,11 @@ class ZeroGroup(DeviceGroup):
         return [_merge_shards(x, dim) for x, dim in zip(stacks, dims, strict=True)]
 
     def _gather_bucket_bf16(self, shards: Leaves, dims: Sequence[int]) -> Leaves:
-        def forward(shards: Leaves) -> Leaves:
-            return self._gather_bucket(round_to_bf16(shards), dims)
-
-        def backward(_: None, cotangents: Leaves) -> tuple[Leaves]:
-            return (self._scatter_bucket([widen_to_fp32(g) for g in cotangents], dims),)
-
-        gather = custom_vjp(forward)
-        gather.defvjp(lambda shards: (forward(shards), None), backward)
-        return gather(shards)
+        return apply_linear(
+            lambda shards: self._gather_bucket(round_to_bf16(shards), dims),
+            lambda grads: self._scatter_bucket([widen_to_fp32(g) for g in grads], dims),
+            shards,
+        )
 
     def _scatter_bucket(self, leaves: Leaves, dims: Sequence[int]) -> Leaves:
         """Reduce-scatters several arrays in one collective, each along its dim."""

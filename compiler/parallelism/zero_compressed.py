@@ -192,8 +192,8 @@ def make_compressed_reduce_scatter(
         The reduce-scatter, or None if no axis uses ZeRO with compression.
 
     Example:
-        >>> term = vocabulary.Zero(compression=vocabulary.Int8(block=4))
-        >>> host = MeshAxis("host", 2, strategy=term)
+        >>> zero = vocabulary.Zero(compression=vocabulary.Int8(block=4))
+        >>> host = MeshAxis("host", 2, strategy=zero)
         >>> specs = [
         ...     TensorSpec(n, (k,), "float32", cuts=(("host",),))
         ...     for n, k in (("w", 8), ("b", 2))

@@ -27,7 +27,7 @@ from diamond.compiler.step.clipping import (
     clip_by_global_norm,
     find_param_sharding_axes,
 )
-from diamond.compiler.step.replica_gradient import shard_model
+from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.task import Task
 from diamond.compiler.step.xla_partition import find_partition
 
@@ -93,7 +93,7 @@ def count_collectives(
             partition.name, partition.axis, by_partitioner=True
         )
         return (placeholder, *_group_traffic(plan, clip_collectives))
-    model = shard_model(
+    model = ShardedModel(
         axes, tensors, task, plan.accumulate, plan.remat, plan.precision, plan.seed
     )
 

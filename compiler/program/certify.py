@@ -11,7 +11,7 @@ individual messages, because XLA may merge collectives. A successful check retur
 import itertools
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
 
@@ -105,11 +105,18 @@ class _Channel(NamedTuple):
 
 
 class _Transfer(NamedTuple):
-    """The elements that a planned or compiled message contributes to one step."""
+    """A planned or compiled message, which is sent `num_runs` times per step."""
 
-    channel: _Channel
-    pairs: Pairs
-    num_elements: Fraction
+    exchange: str
+    axis: str
+    message: Message
+    num_runs: Fraction = Fraction(1)
+
+    def channel(self) -> _Channel:
+        return _Channel(self.exchange, self.axis, self.message.kind, self.message.dtype)
+
+    def route(self) -> tuple[str, str, Pairs]:
+        return self.exchange, self.message.dtype, self.message.pairs
 
 
 def certify(
@@ -136,12 +143,11 @@ def certify(
         counted = [c for c in inserted if c.is_counted]
         uncounted = [_assume_one_run(c) for c in inserted if not c.is_counted]
         # The union of two counters takes the maximum of each entry.
-        max_counted |= _count_by_channel(_iter_compiled(counted))
-        max_uncounted |= _count_by_channel(_iter_compiled(uncounted))
+        max_counted |= _count_elements(_iter_compiled(counted))
+        max_uncounted |= _count_elements(_iter_compiled(uncounted))
         planned = list(_iter_planned(plan, patterns))
-        _check_channels(planned, explicit)
-        _check_routes(planned, explicit)
-        for channel, num_elements in _count_by_channel(planned).items():
+        _check_step(planned, explicit)
+        for channel, num_elements in _count_elements(planned).items():
             name = channel.exchange
             if name in cyclic_exchanges:
                 name += f", pattern {patterns[name]}"
@@ -199,10 +205,10 @@ def _read_step(
     return explicit, inserted
 
 
-def _check_channels(planned: list[_Transfer], collectives: list[Collective]) -> None:
+def _check_step(planned: list[_Transfer], collectives: list[Collective]) -> None:
     """Raises `CertificateError` at the first total that differs within one step."""
-    expected = _count_by_channel(planned)
-    actual = _count_by_channel(_iter_compiled(collectives))
+    expected = _count_elements(planned)
+    actual = _count_elements(_iter_compiled(collectives))
     for key in sorted(expected | actual):
         if expected[key] != actual[key]:
             name, axis, kind, dtype = key
@@ -213,11 +219,9 @@ def _check_channels(planned: list[_Transfer], collectives: list[Collective]) -> 
                 + "\n".join(lines)
             )
 
-
-def _check_routes(planned: list[_Transfer], collectives: list[Collective]) -> None:
-    """Detects permutes to the wrong neighbor, which equal totals would not reveal."""
-    expected = _count_by_route(planned)
-    actual = _count_by_route(_iter_compiled(collectives))
+    # Equal totals would not reveal a permute that sends to the wrong neighbor.
+    expected = _count_elements(planned, by=_Transfer.route)
+    actual = _count_elements(_iter_compiled(collectives), by=_Transfer.route)
     for key in sorted(expected | actual):
         if expected[key] != actual[key]:
             name, dtype, pairs = key
@@ -234,11 +238,11 @@ def _iter_planned(plan: Plan, patterns: Mapping[str, int]) -> Iterator[_Transfer
         # Pipeline stages do different work, so their traffic is compared separately.
         names = [f"{traffic.name} at stage {stage}" for stage in traffic.stages]
         for name in names or [traffic.name]:
-            yield from (_make_transfer(name, traffic.axis, m) for m in traffic.messages)
+            yield from (_Transfer(name, traffic.axis, m) for m in traffic.messages)
     for exchange, messages in plan.messages_at(patterns):
         for message in messages:
             axis = message.axis or exchange.agreement.axis
-            yield _make_transfer(exchange.name, axis, message)
+            yield _Transfer(exchange.name, axis, message)
 
 
 def _iter_compiled(collectives: Iterable[Collective]) -> Iterator[_Transfer]:
@@ -246,14 +250,7 @@ def _iter_compiled(collectives: Iterable[Collective]) -> Iterator[_Transfer]:
         axis = " x ".join(collective.axes)
         for name, num_runs in _count_runs(collective).items():
             for message in collective.messages:
-                yield _make_transfer(name, axis, message, num_runs)
-
-
-def _make_transfer(
-    name: str, axis: str, message: Message, num_runs: Fraction = Fraction(1)
-) -> _Transfer:
-    channel = _Channel(name, axis, message.kind, message.dtype)
-    return _Transfer(channel, message.pairs, message.elements * num_runs)
+                yield _Transfer(name, axis, message, num_runs)
 
 
 def _count_runs(collective: Collective) -> dict[str, Fraction]:
@@ -267,23 +264,13 @@ def _count_runs(collective: Collective) -> dict[str, Fraction]:
     }
 
 
-def _count_by_channel(transfers: Iterable[_Transfer]) -> Counter[_Channel]:
-    return _sum_by_key((t.channel, t.num_elements) for t in transfers)
-
-
-def _count_by_route(transfers: Iterable[_Transfer]) -> Counter[tuple[str, str, Pairs]]:
-    """Totals the elements of permutes by (exchange, dtype, source-target pairs)."""
-    return _sum_by_key(
-        ((channel.exchange, channel.dtype, pairs), num_elements)
-        for channel, pairs, num_elements in transfers
-        if channel.kind == "collective-permute"
-    )
-
-
-def _sum_by_key(counts: Iterable[tuple[Any, Fraction]]) -> Counter[Any]:
+def _count_elements(
+    transfers: Iterable[_Transfer], by: Callable[[_Transfer], Any] = _Transfer.channel
+) -> Counter[Any]:
+    """Totals the elements that one step sends, by channel or by route."""
     totals: defaultdict[Any, Fraction] = defaultdict(Fraction)
-    for key, count in counts:
-        totals[key] += count
+    for transfer in transfers:
+        totals[by(transfer)] += transfer.message.elements * transfer.num_runs
     # Round up, so that a fractional excess still shows as a difference.
     return Counter({key: math.ceil(total) for key, total in totals.items()})
 

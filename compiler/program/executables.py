@@ -17,7 +17,6 @@ from diamond.compiler.compat import get_compiler_options
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.lower import Lowering
@@ -48,18 +47,18 @@ class Executables:
     def __init__(
         self, plan: Plan, task: Task, mesh: Mesh, batch_shapes: BatchShapes
     ) -> None:
-        self._context = make_context(plan, task, mesh)
-        self._lowering = Lowering(self._context)
+        context = self._context = make_context(plan, task, mesh)
+        self._lowering = Lowering(context)
         self.batch_shapes = batch_shapes
         self._compiled_steps: dict[DueExchanges, jax.stages.Compiled] = {}
         replicated = NamedSharding(mesh, PartitionSpec())
         self._mesh = mesh
-        specs = self._context.specs
-        self._state_shardings = make_shardings(mesh, specs.state)
-        self.batch_shardings = make_shardings(mesh, specs.for_batch(batch_shapes))
-        self.eval_shardings = make_shardings(mesh, specs.for_evaluation(batch_shapes))
-        params = make_shardings(mesh, specs.one_replica)
-        variables = make_shardings(mesh, specs.one_replica_variables)
+        specs = context.specs
+        self._state_shardings = context.make_shardings(specs.state)
+        self.batch_shardings = context.make_shardings(specs.for_batch(batch_shapes))
+        self.eval_shardings = context.make_shardings(specs.for_evaluation(batch_shapes))
+        params = context.make_shardings(specs.one_replica)
+        variables = context.make_shardings(specs.one_replica_variables)
         self._init_params = _jit_initializer(self._lowering.init_params, params)
         self._init_variables = _jit_initializer(
             self._lowering.init_variables, variables
@@ -72,7 +71,7 @@ class Executables:
         )
         self.average: ParameterAverage | None = None
         if plan.average_decay is not None:
-            shardings = make_shardings(mesh, specs.owned)
+            shardings = context.make_shardings(specs.owned)
             self.average = ParameterAverage(plan.average_decay, shardings)
         self.measure = jax.jit(make_measure(plan.axes, task), out_shardings=replicated)
 
@@ -82,10 +81,8 @@ class Executables:
         # Pretrained weights must be in place before other state is derived from them.
         load_weights = self._context.task.load_weights
         if load_weights is not None:
-            params, variables = (
-                load_weights(params),
-                load_weights(variables or {}) or None,
-            )
+            params = load_weights(params)
+            variables = load_weights(variables or {}) or None
         return self._init_state(params, variables)  # type: ignore[no-any-return]
 
     def consolidate(self, state: StateArrays | State) -> Params:
@@ -97,7 +94,7 @@ class Executables:
         params = state.params
         if isinstance(state, State) and state.average is not None:
             params = state.average
-        return join_trees(*self._consolidate(params, state.variables))
+        return join_trees(*self._consolidate((params, state.variables)))
 
     def run(
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
@@ -127,22 +124,15 @@ class Executables:
     def compile_step(self, due: DueExchanges) -> jax.stages.Compiled:
         """Returns the cached executable of a step, compiling it on first use."""
         if due not in self._compiled_steps:
-            lowered = self.trace_step(due).lower()
-            self._compiled_steps[due] = lowered.compile(
-                compiler_options=get_compiler_options()
-            )
+            self._compiled_steps[due] = compile_traced(self.trace_step(due))
         return self._compiled_steps[due]
 
     def trace_step(self, due: DueExchanges) -> jax.stages.Traced:
         """Traces a step on abstract arguments, without lowering it."""
-        body = jax.jit(
-            # JAX's persistent cache ignores named scopes but not the function name.
-            # Renaming prevents a hit whose collectives have other labels.
-            name_program(self._lowering.make_step(due), self._context.plan, due),
-            donate_argnums=0,
-            out_shardings=(self._state_shardings, None),
-        )
-        return body.trace(self._single_mesh_arrays, self.batch)
+        step = self._lowering.make_step(due)
+        out_specs = self._context.specs.state, None
+        jitted = self._context.jit(step, due, out_specs, donate_argnums=0)
+        return jitted.trace(self._single_mesh_arrays, self.batch)
 
     @property
     def arrays(self) -> StateArrays:
@@ -155,15 +145,13 @@ class Executables:
         shapes = self._lowering.abstract_state()
         return add_shardings(shapes, self._context.specs.state, self._mesh)  # type: ignore[no-any-return]
 
-    @property
+    @cached_property
     def batch(self) -> dict[str, jax.ShapeDtypeStruct]:
         """A step's batch argument, including rows that gradient coding repeats."""
-        shardings = self.batch_shardings
-        shapes = repeat_shapes(self._context.plan.axes, self.batch_shapes)
-        return {
-            name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=shardings[name])
-            for name, x in shapes.items()
-        }
+        shapes = dict(repeat_shapes(self._context.plan.axes, self.batch_shapes))
+        return dict(
+            add_shardings(shapes, self._context.specs.for_batch(shapes), self._mesh)
+        )
 
 
 def _jit_initializer(
@@ -180,21 +168,19 @@ def _jit_initializer(
     return lambda key: jax.device_put(sample(key), shardings)
 
 
-def make_shardings(mesh: Mesh, specs: Any) -> Any:
-    """Converts a pytree of `PartitionSpec`s to `NamedSharding`s on `mesh`."""
-    return jax.tree.map(
-        lambda spec: NamedSharding(mesh, spec),
-        specs,
-        is_leaf=lambda node: isinstance(node, PartitionSpec),
-    )
+def compile_traced(traced: jax.stages.Traced) -> jax.stages.Compiled:
+    """Lowers and compiles a traced step with Diamond's compiler options."""
+    lowered: jax.stages.Lowered = traced.lower()
+    return lowered.compile(compiler_options=get_compiler_options())
 
 
 def add_shardings(shapes: Any, specs: Any, mesh: Mesh) -> Any:
     """Returns sharded `ShapeDtypeStruct`s. `specs` may be a tree prefix of `shapes`."""
 
-    def annotate(sharding: NamedSharding, subtree: Any) -> Any:
+    def annotate(spec: PartitionSpec, subtree: Any) -> Any:
+        sharding = NamedSharding(mesh, spec)
         return jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), subtree
         )
 
-    return jax.tree.map(annotate, make_shardings(mesh, specs), shapes)
+    return jax.tree.map(annotate, specs, shapes)

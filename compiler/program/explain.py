@@ -116,10 +116,8 @@ def _describe_frozen(plan: Plan) -> list[str]:
     for flags, description in _FROZEN_DESCRIPTIONS.items():
         group = [t for t in plan.tensors if (t.needs_gradient, t.is_updated) == flags]
         if group:
-            excluded = [t for t in plan.tensors if t not in group]
-            paths = _abbreviate_paths(
-                [t.path for t in group], [t.path for t in excluded]
-            )
+            excluded = [t.path for t in plan.tensors if t not in group]
+            paths = _abbreviate_paths([t.path for t in group], excluded)
             num_elements = sum(tensor.elements for tensor in group)
             lines.append(f"{num_elements:,} of {plan.num_parameters:,} {description}")
             lines.append(f"  {', '.join(paths)}")
@@ -177,16 +175,17 @@ def _describe_exchanges(plan: Plan) -> list[str]:
     overlapping = find_overlapping(plan)
     for exchange in plan.exchanges:
         agreement = exchange.agreement
-        compression = _format_compression(agreement.compression)
-        topology = format_term(agreement.centralization)
-        rule = agreement.consistency
-        lines.append(f"{exchange.name}: {topology}, {format_term(rule)}, {compression}")
+        consistency = agreement.consistency
+        lines.append(
+            f"{exchange.name}: {format_term(agreement.centralization)}, "
+            f"{format_term(consistency)}, {_format_compression(agreement.compression)}"
+        )
         timing = _format_timing(exchange)
         lines.append(f"  {timing}; {exchange.route}: {exchange.reason}")
         if exchange.name in overlapping:
             lines.append(f"  {describe_hidden_time(plan, exchange)}")
         # A model that is exchanged in fragments has one exchange per fragment.
-        if isinstance(rule, vocabulary.Local) and rule.fragments > 1:
+        if isinstance(consistency, vocabulary.Local) and consistency.fragments > 1:
             first_step = agreement.rule_start + exchange.offset
             paths = ", ".join(plan.tensors[index].path for index in exchange.leaves)
             lines.append(f"  first at step {first_step}; tensors: {paths}")
@@ -207,14 +206,14 @@ def _describe_patterns(exchange: Exchange) -> list[str]:
     return lines
 
 
-def _format_compression(codec: vocabulary.Compression) -> str:
-    if not isinstance(codec, vocabulary.OneBit):
-        return format_term(codec)
+def _format_compression(compression: vocabulary.Compression) -> str:
+    if not isinstance(compression, vocabulary.OneBit):
+        return format_term(compression)
     # The two phases of 1-bit Adam differ only in `start`. Reset it to the default,
     # which is not printed, and name the phase instead.
-    phase = "plain Adam" if codec.start else "momentum as signs"
-    term = format_term(replace(codec, start=vocabulary.OneBit().start))
-    return f"{term}: {phase}"
+    phase = "plain Adam" if compression.start else "momentum as signs"
+    text = format_term(replace(compression, start=vocabulary.OneBit().start))
+    return f"{text}: {phase}"
 
 
 def _format_timing(exchange: Exchange) -> str:
@@ -324,8 +323,11 @@ def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
             for message, rate in exchange.message_rates(plan.steps)
         )
         tensors = format_count(len(exchange.leaves), "tensor")
-        codec = format_term(exchange.agreement.compression)
-        encoding = "uncompressed" if codec == "none" else f"as {codec}"
+        compression = exchange.agreement.compression
+        is_uncompressed = isinstance(compression, vocabulary.NoCompression)
+        encoding = (
+            "uncompressed" if is_uncompressed else f"as {format_term(compression)}"
+        )
         size = format_bytes(sent_bytes * num_devices / num_rounds)
         count = f"{num_rounds:,} times"
         rows.append([exchange.subject, tensors, encoding, count, size])

@@ -11,30 +11,26 @@ it. Mixer state is stored on the twins, and pending means are part of the rule s
 `due` is the set of `(exchange name, pattern index)` pairs scheduled at a step.
 """
 
-from functools import cache, cached_property
-from typing import Any, NamedTuple
+from functools import cached_property
+from typing import NamedTuple
 
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Compiled
 
-from diamond.compiler.compat import get_compiler_options
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.executables import (
     Executables,
     add_shardings,
-    make_shardings,
+    compile_traced,
 )
 from diamond.compiler.program.split_step import (
     Means,
-    PartialStep,
     SplitStep,
-    StepPart,
     select_overlappable,
 )
 from diamond.compiler.step.state import StateArrays
@@ -65,11 +61,8 @@ class OverlappedExecutables(Executables):
             for bound in exchanges.values()
             if bound.rule.pending_means is not None
         }
-        # Each part is compiled on first use.
-        self._gradient_executable = cache(self._compile_gradient)
-        self._mean_executable = cache(self._compile_mean)
-        self._update_executable = cache(self._compile_update)
-        self._compiled_updates: set[DueExchanges] = set()
+        self._compiled_parts: dict[DueExchanges, tuple[Compiled, ...]] = {}
+        self._compiled_means: dict[tuple[str, int], Compiled] = {}
         # The token is threaded through all mean parts to serialize them.
         zeros = np.zeros(twin_mesh.devices.shape, np.uint32)
         sharding = NamedSharding(twin_mesh, self._step.device_spec)
@@ -96,31 +89,37 @@ class OverlappedExecutables(Executables):
             arrays, metrics = super().run(due, arrays, batch)
             return self._move_mixers(arrays, self._twin_mesh), metrics
 
+        run_gradient, run_update, *_ = self.compile_step_parts(due)
         # An executable waits for all of its arguments, so twin results are detached.
         state, twin_state = self._detach_twin_state(arrays)
         due_means = self._select_due_means(due, twin_state)
         # Gradients are sent before the optimizer update, and parameters after it.
-        partial, metrics = self._gradient_executable(due)(state, batch)
+        partial, metrics = run_gradient(state, batch)
         for name, pattern in self._step.select_sent(due, "gradients").items():
             gradients = self._step.exchanges[name].get_leaves(partial.gradients)
             twin_state = self._start_mean(twin_state, name, pattern, gradients)
-        state, sent = self._update_executable(due)(state, partial, due_means)
+        state, sent = run_update(state, partial, due_means)
         for name, pattern in self._step.select_sent(due, "parameters").items():
             twin_state = self._start_mean(twin_state, name, pattern, sent[name])
-        return self._attach_twin_state(state, twin_state), metrics
+
+        # Restore the tree that a program without overlap has.
+        rules = dict(state.rules)
+        for key, pending_means in self._pending_means.items():
+            rules[key] = pending_means.attach(twin_state.queues[key], rules[key])
+        mixers = state.mixers | twin_state.mixers
+        return state._replace(rules=rules, mixers=mixers), metrics
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether `run` can execute this step without compiling."""
-        return due in self._compiled_updates or super().is_compiled(due)
+        return due in self._compiled_parts or super().is_compiled(due)
 
     def compile_step_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
         """Returns a step's executables, with the means last, compiling as needed."""
         if self._step.must_run_unsplit(due):
             return super().compile_step_parts(due)
-        patterns = self._step.select_sent(due, "gradients")
-        patterns |= self._step.select_sent(due, "parameters")
-        means = [self._mean_executable(name, patterns[name]) for name in patterns]
-        return (self._gradient_executable(due), self._update_executable(due), *means)
+        if due not in self._compiled_parts:
+            self._compiled_parts[due] = self._compile_parts(due)
+        return self._compiled_parts[due]
 
     @cached_property
     def arrays(self) -> StateArrays:
@@ -136,7 +135,7 @@ class OverlappedExecutables(Executables):
         """Dispatches a mean on the twins, and queues its future result."""
         bound = self._step.exchanges[name]
         values = self._transfer(values, self._twin_mesh)
-        mean, mixer_state, self._token = self._mean_executable(name, pattern)(
+        mean, mixer_state, self._token = self._compiled_means[name, pattern](
             values, state.mixers[bound.mixer_key], self._token
         )
         # A queue has a fixed length: the new mean displaces the oldest.
@@ -155,13 +154,6 @@ class OverlappedExecutables(Executables):
         twin_mixers = {key: mixers.pop(key) for key in self._step.mixer_specs}
         arrays = arrays._replace(rules=rules, mixers=mixers)
         return arrays, _TwinState(twin_mixers, queues)
-
-    def _attach_twin_state(self, arrays: StateArrays, state: _TwinState) -> StateArrays:
-        """Restores the tree that a program without overlap has."""
-        rules = dict(arrays.rules)
-        for key, pending_means in self._pending_means.items():
-            rules[key] = pending_means.attach(state.queues[key], rules[key])
-        return arrays._replace(rules=rules, mixers=arrays.mixers | state.mixers)
 
     def _select_due_means(self, due: DueExchanges, state: _TwinState) -> Means:
         """Returns the oldest mean of each exchange that applies one at this step."""
@@ -189,53 +181,31 @@ class OverlappedExecutables(Executables):
 
         return jax.tree.map(copy, tree)
 
-    def _compile_gradient(self, due: DueExchanges) -> Compiled:
-        # The state is not donated, because the update part reads it too.
-        state, _ = self._detach_twin_state(self.arrays)
-        part = self._step.make_gradient_part(due)
-        return self._compile(part, due, self._mesh, state, self.batch)
-
-    def _compile_update(self, due: DueExchanges) -> Compiled:
-        part = self._step.make_update_part(due)
-        args = self._infer_update_args(due)
-        self._compiled_updates.add(due)
-        return self._compile(part, due, self._mesh, *args, donate=(0,))
-
-    def _compile_mean(self, name: str, pattern: int) -> Compiled:
-        due = frozenset([(name, pattern)])
-        # Infer the input shapes from the part that produces the contribution.
-        bound = self._step.exchanges[name]
-        state, partial, means = self._infer_update_args(due)
-        if bound.exchange.subject == "parameters":
-            update = self._step.make_update_part(due).run
-            _, contributions = jax.eval_shape(update, state, partial, means)
-            values = contributions[name]
-        else:
-            values = bound.get_leaves(partial.gradients)
-        values = add_shardings(values, self._step.device_spec, self._twin_mesh)
-        args = values, self.arrays.mixers[bound.mixer_key], self._token
-        part = self._twin_step.make_mean_part(name, pattern)
-        return self._compile(part, due, self._twin_mesh, *args)
-
-    def _infer_update_args(
-        self, due: DueExchanges
-    ) -> tuple[StateArrays, PartialStep, Means]:
-        """Returns the arguments of the update part as sharded `ShapeDtypeStruct`s."""
+    def _compile_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
+        """Compiles the parts of a step, each for the outputs of the one before."""
         state, twin_state = self._detach_twin_state(self.arrays)
-        part = self._step.make_gradient_part(due)
-        partial, _ = jax.eval_shape(part.run, state, self.batch)
-        partial = add_shardings(partial, part.out_specs[0], self._mesh)
-        return state, partial, self._select_due_means(due, twin_state)
+        gradient = compile_traced(
+            self._step.make_gradient_part(due).trace(state, self.batch)
+        )
+        partial, _ = gradient.out_info
+        args = state, partial, self._select_due_means(due, twin_state)
+        update = compile_traced(self._step.make_update_part(due).trace(*args))
+        _, sent = update.out_info
+        means = []
+        for name, pattern in self._step.select_sent(due, "gradients").items():
+            gradients = self._step.exchanges[name].get_leaves(partial.gradients)
+            means.append(self._compile_mean(name, pattern, gradients))
+        for name, pattern in self._step.select_sent(due, "parameters").items():
+            means.append(self._compile_mean(name, pattern, sent[name]))
+        return gradient, update, *means
 
-    def _compile(
-        self,
-        part: StepPart,
-        due: DueExchanges,
-        mesh: Mesh,
-        *args: Any,
-        donate: tuple[int, ...] = (),
-    ) -> Compiled:
-        shardings = make_shardings(mesh, part.out_specs)
-        function = name_program(part.run, self._context.plan, due)
-        jitted = jax.jit(function, donate_argnums=donate, out_shardings=shardings)
-        return jitted.lower(*args).compile(compiler_options=get_compiler_options())
+    def _compile_mean(self, name: str, pattern: int, shapes: Tree) -> Compiled:
+        """Compiles a mean once for all steps that start it."""
+        key = name, pattern
+        if key not in self._compiled_means:
+            values = add_shardings(shapes, self._step.device_spec, self._twin_mesh)
+            mixer_state = self.arrays.mixers[self._step.exchanges[name].mixer_key]
+            part = self._twin_step.make_mean_part(name, pattern)
+            traced = part.trace(values, mixer_state, self._token)
+            self._compiled_means[key] = compile_traced(traced)
+        return self._compiled_means[key]

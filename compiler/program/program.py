@@ -8,6 +8,7 @@ state. A "member" is one replica, or one model of an ensemble.
 
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -52,6 +53,7 @@ class ShardedBatch(dict[str, jax.Array]):
     """A batch returned by `Program.shard`, which `Program.step` uses as is."""
 
 
+@dataclass(eq=False, repr=False)
 class Program:
     """A training scheme compiled for a device mesh.
 
@@ -72,20 +74,12 @@ class Program:
         executables: Cache of the compiled JAX functions.
     """
 
-    def __init__(
-        self,
-        scheme: Scheme,
-        task: Task,
-        plan: Plan,
-        mesh: Mesh,
-        executables: Executables,
-    ) -> None:
-        self.scheme = scheme
-        self.task = task
-        self.plan = plan
-        self.mesh = mesh
-        self.executables = executables
-        self._steps_in_flight: deque[jax.Array] = deque()
+    scheme: Scheme
+    task: Task
+    plan: Plan
+    mesh: Mesh
+    executables: Executables
+    _steps_in_flight: deque[jax.Array] = field(default_factory=deque, init=False)
 
     def init(self, key: jax.Array) -> State:
         """Returns the initial training state, a deterministic function of `key`."""
@@ -323,7 +317,7 @@ class Program:
         """A state of sharded `ShapeDtypeStruct`s, the target for restoring one."""
         arrays = self.executables.arrays
         averager = self.executables.average
-        average = None if averager is None else averager.shapes(arrays.params)
+        average = None if averager is None else averager.init.eval_shape(arrays.params)
         return State(np.asarray(0, np.int32), *arrays, average)
 
     def explain(self) -> str:

@@ -16,11 +16,12 @@ mean, and its rule selects each replica's contribution and applies the result. `
 the set of `(exchange name, pattern index)` pairs that are scheduled at a step.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import PartitionSpec
+from jax.stages import Wrapped
 
 from diamond.compiler.exchange.contract import Leaves, Tree, keep_state
 from diamond.compiler.plan import APPLY_PENDING, Subject
@@ -28,10 +29,8 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.member_step import (
-    StepValues,
     compute_gradients,
     exchange_gradients,
-    reduce_compressed,
     select_exchanges,
     update_and_exchange,
 )
@@ -47,22 +46,12 @@ class PartialStep(NamedTuple):
     Attributes:
         gradients: Gradient leaves after the exchanges that precede the overlapped one,
             with a leading dim for every mesh axis.
-        rules: Updated rule states of the preceding exchanges.
-        mixers: Updated mixer states of the preceding exchanges and of ZeRO compression.
-        variables: Non-parameter model state after the forward pass.
+        changed: The rule and mixer states of the preceding exchanges, the state of ZeRO
+            compression, and the model's variables. Everything else is empty.
     """
 
     gradients: Leaves
-    rules: dict[str, Tree]
-    mixers: dict[str, Tree]
-    variables: Tree
-
-
-class StepPart(NamedTuple):
-    """A function of global arrays, and the partition specs of its outputs."""
-
-    run: Callable[..., Any]
-    out_specs: Any
+    changed: StateArrays
 
 
 class SplitStep(NamedTuple):
@@ -100,7 +89,7 @@ class SplitStep(NamedTuple):
             and (pattern == APPLY_PENDING or not self.exchanges[name].rule.delay)
         )
 
-    def make_gradient_part(self, due: DueExchanges) -> StepPart:
+    def make_gradient_part(self, due: DueExchanges) -> Wrapped:
         """Builds `(arrays, batch) -> (PartialStep, metrics per batch shard)`."""
         context = self.context
         active = context.select_due(due)
@@ -110,24 +99,24 @@ class SplitStep(NamedTuple):
             """Computes one device's gradients and runs the preceding exchanges."""
             model = context.model
             local = context.drop_replica_dims(arrays)
-            result = compute_gradients(local, batch, model, active)
-            values = reduce_compressed(local, result.gradients, model)
-            values = exchange_gradients(values, local, model, preceding)
-            rules, mixers = self._select_changed(values, preceding)
-            arrays = context.add_replica_dims(
-                local._replace(rules=rules, mixers=mixers, variables=result.variables)
-            )
+            metrics, grads, variables = compute_gradients(local, batch, model, active)
+            grads, mixers = model.reduce_compressed(grads, local.mixers)
+            local = local._replace(mixers=mixers, variables=variables)
+            leaves = jax.tree.leaves(grads)
+            local, leaves = exchange_gradients(local, leaves, model, preceding)
+            changed = context.add_replica_dims(self._select_changed(local, preceding))
             # The gradients may differ on every device, so leaving the `shard_map`
             # requires a leading dim per mesh axis.
-            leaves = add_dims(values.leaves, self._num_axes)
-            partial = PartialStep(leaves, arrays.rules, arrays.mixers, arrays.variables)
-            return partial, result.metrics
+            return PartialStep(
+                add_dims(leaves, len(self.device_spec)), changed
+            ), metrics
 
         specs = self._make_partial_specs(preceding)
         run = context.shard_step(body, self._state_specs, specs)
-        return StepPart(run, (specs, context.specs.metrics))
+        # The state is not donated, because the update part reads it too.
+        return context.jit(run, due, (specs, context.specs.metrics))
 
-    def make_update_part(self, due: DueExchanges) -> StepPart:
+    def make_update_part(self, due: DueExchanges) -> Wrapped:
         """Builds `(arrays, PartialStep, means) -> (arrays, contributions)`.
 
         `means` has an entry for each exchange in `select_applied`. `contributions`
@@ -143,33 +132,34 @@ class SplitStep(NamedTuple):
         ) -> tuple[StateArrays, Means]:
             """Finishes one device's step without running the overlapped means."""
             arrays = arrays._replace(
-                rules=arrays.rules | partial.rules,
-                mixers=arrays.mixers | partial.mixers,
-                variables=partial.variables,
+                rules=arrays.rules | partial.changed.rules,
+                mixers=arrays.mixers | partial.changed.mixers,
+                variables=partial.changed.variables,
             )
             local = context.drop_replica_dims(arrays)
             # Reuse the ordinary step with the twins' mixers stubbed out. A stub returns
             # its input as its state, which is how the contributions are captured.
             stubbed = [(self._stub_communication(b, means), p) for b, p in active]
             stub_states = {bound.mixer_key: () for bound in self.exchanges.values()}
-            leaves = drop_dims(partial.gradients, self._num_axes)
-            values = StepValues(leaves, local.rules, {**local.mixers, **stub_states})
+            leaves = drop_dims(partial.gradients, len(self.device_spec))
+            local = local._replace(mixers={**local.mixers, **stub_states})
             remaining = select_exchanges(stubbed, "gradients")[len(preceding) :]
-            values = exchange_gradients(values, local, context.model, remaining)
+            local, leaves = exchange_gradients(local, leaves, context.model, remaining)
             local = update_and_exchange(
-                values, local, context.task, context.model, stubbed
+                local, leaves, context.task, context.model, stubbed
             )
             contributions = {n: local.mixers[self.exchanges[n].mixer_key] for n in sent}
             local = local._replace(mixers=self._drop_twin_mixers(local.mixers))
             arrays = context.add_replica_dims(local)
-            return arrays, add_dims(contributions, self._num_axes)
+            return arrays, add_dims(contributions, len(self.device_spec))
 
-        mean_specs = self._get_mean_specs(self.select_applied(due))
+        mean_specs = {n: self._get_mean_spec(n) for n in self.select_applied(due)}
         in_specs = (self._state_specs, self._make_partial_specs(preceding), mean_specs)
         out_specs = (self._state_specs, dict.fromkeys(sent, self.device_spec))
-        return StepPart(context.shard_map(body, in_specs, out_specs), out_specs)
+        run = context.shard_map(body, in_specs, out_specs)
+        return context.jit(run, due, out_specs, donate_argnums=0)
 
-    def make_mean_part(self, name: str, pattern: int) -> StepPart:
+    def make_mean_part(self, name: str, pattern: int) -> Wrapped:
         """Builds `(contribution, mixer state, token) -> (mean, mixer state, token)`.
 
         The token is a per-device counter that makes each mean part depend on the
@@ -178,21 +168,21 @@ class SplitStep(NamedTuple):
         """
         bound = self.exchanges[name]
         spec = self.mixer_specs[bound.mixer_key]
-        num_dims = len(self.context.replica_dims.mixers[bound.mixer_key])
+        mean_spec = self._get_mean_spec(name)
 
         def body(
             contribution: Leaves, state: Tree, token: jax.Array
         ) -> tuple[Leaves, Tree, jax.Array]:
-            leaves = drop_dims(contribution, self._num_axes)
-            state = drop_dims(state, num_dims)
+            leaves = drop_dims(contribution, len(self.device_spec))
+            state = drop_dims(state, len(spec))
             with bound.named_scope():
                 mean, state = bound.mixer.mean(leaves, state, pattern)
-            mean = add_dims(mean, self._count_rule_dims(bound))
-            return mean, add_dims(state, num_dims), token + 1
+            return add_dims(mean, len(mean_spec)), add_dims(state, len(spec)), token + 1
 
         in_specs = (self.device_spec, spec, self.device_spec)
-        out_specs = (self._get_mean_specs([name])[name], spec, self.device_spec)
-        return StepPart(self.context.shard_map(body, in_specs, out_specs), out_specs)
+        out_specs = (mean_spec, spec, self.device_spec)
+        run = self.context.shard_map(body, in_specs, out_specs)
+        return self.context.jit(run, frozenset([(name, pattern)]), out_specs)
 
     def must_run_unsplit(self, due: DueExchanges) -> bool:
         """Whether this step must run unsplit, with all state on the compute mesh.
@@ -223,39 +213,32 @@ class SplitStep(NamedTuple):
         return PartitionSpec(*(axis.name for axis in self.context.plan.axes))
 
     @property
-    def _num_axes(self) -> int:
-        return len(self.context.plan.axes)
-
-    def _count_rule_dims(self, bound: BoundExchange) -> int:
-        return len(self.context.replica_dims.rules[bound.rule_key])
-
-    @property
     def _state_specs(self) -> StateArrays:
         specs = self.context.specs.state
         return specs._replace(mixers=self._drop_twin_mixers(specs.mixers))
 
-    def _get_mean_specs(self, names: Iterable[str]) -> dict[str, PartitionSpec]:
-        specs = self.context.specs.state.rules
-        return {name: specs[self.exchanges[name].rule_key] for name in names}
+    def _get_mean_spec(self, name: str) -> Any:
+        """Returns the spec of an exchange's mean, which is that of its rule's state."""
+        return self.context.specs.state.rules[self.exchanges[name].rule_key]
 
     def _make_partial_specs(self, preceding: ActiveExchanges) -> PartialStep:
         leaves: Any = self.device_spec
-        state = self.context.specs.state
-        rules, mixers = self._select_changed(state, preceding)
-        return PartialStep(leaves, rules, mixers, state.variables)
+        return PartialStep(
+            leaves, self._select_changed(self.context.specs.state, preceding)
+        )
 
     def _select_changed(
-        self, values: StepValues | StateArrays, preceding: ActiveExchanges
-    ) -> tuple[dict[str, Tree], dict[str, Tree]]:
-        """Returns the `rules` and `mixers` entries that the gradient part updates."""
+        self, state: StateArrays, preceding: ActiveExchanges
+    ) -> StateArrays:
+        """Returns the entries of a state that the gradient part updates."""
         exchange_keys = {bound.mixer_key for bound in self.context.exchanges}
         # A mixer entry that belongs to no exchange is ZeRO's compression state.
-        mixers = {k: x for k, x in values.mixers.items() if k not in exchange_keys}
+        mixers = {k: x for k, x in state.mixers.items() if k not in exchange_keys}
         rules = {}
         for bound, _ in preceding:
-            rules[bound.rule_key] = values.rules[bound.rule_key]
-            mixers[bound.mixer_key] = values.mixers[bound.mixer_key]
-        return rules, mixers
+            rules[bound.rule_key] = state.rules[bound.rule_key]
+            mixers[bound.mixer_key] = state.mixers[bound.mixer_key]
+        return state._replace(params=(), optimizer=(), rules=rules, mixers=mixers)
 
     def _select_preceding(self, active: ActiveExchanges) -> ActiveExchanges:
         """Returns the gradient exchanges that run before the first overlapped one."""
@@ -276,9 +259,8 @@ class SplitStep(NamedTuple):
         rule = bound.rule
         pending = rule.pending_means
         assert pending is not None
-        mean = means.get(bound.exchange.name)
-        if mean is not None:
-            mean = drop_dims(mean, self._count_rule_dims(bound))
+        name = bound.exchange.name
+        mean = drop_dims(means.get(name), len(self._get_mean_spec(name)))
 
         def apply_mean(
             values: Leaves, stub_mean: Leaves, params: Leaves, state: Tree

@@ -96,39 +96,18 @@ def bind_exchange(
     """
     agreement = exchange.agreement
     axis = plan.axis(agreement.axis)
-    context = _make_exchange_context(plan, exchange, make_wire)
-    # The state keys appear in checkpoints, so their format must not change.
-    fragment = f".{exchange.fragment}" if exchange.fragment else ""
-    subject = f"{agreement.axis}.{exchange.subject}"
-    is_last_fragment = exchange.fragment == count_fragments(agreement) - 1
-    return BoundExchange(
-        exchange=exchange,
-        rule=bind_rule(plan, agreement, context),
-        mixer=make_mixer(agreement.centralization, agreement.compression, context),
-        wire=context.wire,
-        rule_key=make_rule_key(agreement) + fragment,
-        mixer_key=f"{subject}.{agreement.codec_index}{fragment}",
-        carries_variables=bool(plan.variables) and axis.is_loose and is_last_fragment,
-    )
-
-
-def _make_exchange_context(
-    plan: Plan, exchange: Exchange, make_wire: WireFactory
-) -> ExchangeContext:
-    agreement = exchange.agreement
-    axis = plan.axis(agreement.axis)
 
     def find_positions(index: int) -> jax.Array:
         sizes = {mesh_axis.name: mesh_axis.size for mesh_axis in plan.axes}
         return compute_global_indices(plan.tensors[exchange.leaves[index]], sizes)
 
     wire = _bind_wire(plan, agreement.axis, make_wire)
-    topology = agreement.centralization
-    if isinstance(topology, AllReduce) and topology.weights == "examples":
+    centralization = agreement.centralization
+    if isinstance(centralization, AllReduce) and centralization.weights == "examples":
         # Weight each member by the size of its dataset, as in federated averaging.
         total = sum(axis.examples)
         wire = wire._replace(weights=tuple(count / total for count in axis.examples))
-    return ExchangeContext(
+    context = ExchangeContext(
         wire=wire,
         tensors=tuple(plan.local_tensors[index] for index in exchange.leaves),
         adam=find_adam_betas(plan.optimizer),
@@ -142,6 +121,19 @@ def _make_exchange_context(
             [list_axes_within_layers(plan.tensors[index]) for index in exchange.leaves],
         ),
         global_positions=find_positions if plan.shard_axes else None,
+    )
+    # The state keys appear in checkpoints, so their format must not change.
+    fragment = f".{exchange.fragment}" if exchange.fragment else ""
+    subject = f"{agreement.axis}.{exchange.subject}"
+    is_last_fragment = exchange.fragment == count_fragments(agreement) - 1
+    return BoundExchange(
+        exchange=exchange,
+        rule=bind_rule(plan, agreement, context),
+        mixer=make_mixer(agreement.centralization, agreement.compression, context),
+        wire=wire,
+        rule_key=make_rule_key(agreement) + fragment,
+        mixer_key=f"{subject}.{agreement.codec_index}{fragment}",
+        carries_variables=bool(plan.variables) and axis.is_loose and is_last_fragment,
     )
 
 

@@ -14,11 +14,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
-from jax.sharding import AbstractMesh, Mesh
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
 
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
+from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step.bound_exchanges import (
     ActiveExchanges,
     BoundExchange,
@@ -28,7 +29,7 @@ from diamond.compiler.step.clipping import (
     find_param_sharding_axes,
     with_clipping,
 )
-from diamond.compiler.step.replica_gradient import ShardedModel, shard_model
+from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import (
     ArraySpecs,
     ReplicaDims,
@@ -97,6 +98,19 @@ class StepContext(NamedTuple):
 
         return step
 
+    def jit(
+        self, step: Callable[..., Any], due: DueExchanges, out_specs: Any, **kwargs: Any
+    ) -> jax.stages.Wrapped:
+        """Applies `jax.jit` to a step, or a part of one, that runs `due` exchanges."""
+        # JAX's persistent cache ignores named scopes but not the function name.
+        # Renaming prevents a hit whose collectives have other labels.
+        step = name_program(step, self.plan, due)
+        return jax.jit(step, out_shardings=self.make_shardings(out_specs), **kwargs)
+
+    def make_shardings(self, specs: Any) -> Any:
+        """Converts a pytree of `PartitionSpec`s to `NamedSharding`s on the mesh."""
+        return jax.tree.map(lambda spec: NamedSharding(self.mesh, spec), specs)
+
     def select_due(self, due: DueExchanges) -> ActiveExchanges:
         """Resolves `(name, pattern)` pairs to bound exchanges, in execution order."""
         patterns = dict(due)
@@ -147,14 +161,14 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     optimizer = with_clipping(task.optimizer, plan.clip, sharding_axes, needs_gradient)
     # XLA handles the partitioned axis, so the manually sharded model must not see it.
     xla_axis = partition.axis if partition else None
-    manual_axes = [axis for axis in plan.axes if axis.name != xla_axis]
+    manual_axes = tuple(axis for axis in plan.axes if axis.name != xla_axis)
     return StepContext(
         plan=plan,
         task=task._replace(optimizer=optimizer),
         mesh=mesh,
         exchanges=exchanges,
         replica_dims=replica_dims,
-        model=shard_model(
+        model=ShardedModel(
             manual_axes,
             plan.tensors,
             task,

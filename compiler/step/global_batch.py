@@ -29,6 +29,7 @@ import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.parallelism.layers.group import apply_linear
 from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.accumulation import (
@@ -86,9 +87,24 @@ def cache_cotangents(
     def gather(outputs: Outputs) -> Outputs:
         return {i: gather_over_mesh(x, axes) for i, x in outputs.items()}
 
-    outputs = _compute_outputs(loss, variables, batch, num_microbatches, axes)
+    # Pass 1: the outputs of all microbatches, without keeping activations.
+    num_shards = num_microbatches * jax.lax.psum(1, tuple(axes))
+
+    def gather_zeros(x: jax.Array) -> jax.Array:
+        # The loss value is discarded, so only the gathered shape matters.
+        return jnp.zeros((num_shards * len(x), *x.shape[1:]), x.dtype)
+
+    def forward(variables: Variables, microbatch: Batch) -> tuple[Variables, Any]:
+        with _record_gathers(gather_zeros) as outputs:
+            _, (_, variables) = loss(variables, microbatch)
+        return variables, outputs
+
+    microbatches = split_microbatches(batch, num_microbatches)
+    _, stacked = jax.lax.scan(forward, variables, microbatches)
+    outputs = {i: x.reshape(-1, *x.shape[2:]) for i, x in enumerate(stacked)}
     gathered = gather(outputs)
 
+    # Pass 2: the gradient of the loss with respect to these outputs.
     def replay_loss(
         differentiable: Outputs, variables: Variables, batch: Batch
     ) -> LossWithAux:
@@ -122,30 +138,6 @@ def make_cached_loss(loss: Loss, gathered: Outputs) -> Loss:
             return loss(params, variables, examples)
 
     return cached_loss
-
-
-def _compute_outputs(
-    loss: ScaledLoss,
-    variables: Variables,
-    batch: Batch,
-    num_microbatches: int,
-    axes: Sequence[str],
-) -> Outputs:
-    """Runs pass 1: the outputs of all microbatches, without keeping activations."""
-    num_shards = num_microbatches * jax.lax.psum(1, tuple(axes))
-
-    def gather_zeros(x: jax.Array) -> jax.Array:
-        # The loss value is discarded, so only the gathered shape matters.
-        return jnp.zeros((num_shards * len(x), *x.shape[1:]), x.dtype)
-
-    def forward(variables: Variables, microbatch: Batch) -> tuple[Variables, Any]:
-        with _record_gathers(gather_zeros) as outputs:
-            _, (_, variables) = loss(variables, microbatch)
-        return variables, outputs
-
-    microbatches = split_microbatches(batch, num_microbatches)
-    _, stacked = jax.lax.scan(forward, variables, microbatches)
-    return {i: x.reshape(-1, *x.shape[2:]) for i, x in enumerate(stacked)}
 
 
 @contextlib.contextmanager
@@ -240,14 +232,9 @@ def _gather_axis(x: jax.Array, axis: str) -> jax.Array:
         with jax.named_scope(scope):
             return move_as_bits(lambda x: jax.lax.all_gather(x, axis, tiled=True), x)
 
-    if not is_float(x):
-        return all_gather(x)
-
-    def backward(_: None, cotangent: jax.Array) -> tuple[jax.Array]:
+    def reduce_scatter(cotangent: jax.Array) -> Any:
         with jax.named_scope(scope):
             total = jax.lax.psum_scatter(widen_to_fp32(cotangent), axis, tiled=True)
-        return (total.astype(cotangent.dtype),)
+        return total.astype(cotangent.dtype)
 
-    gather = custom_vjp(all_gather)
-    gather.defvjp(lambda x: (all_gather(x), None), backward)
-    return gather(x)
+    return apply_linear(all_gather, reduce_scatter, x) if is_float(x) else all_gather(x)

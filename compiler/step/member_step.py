@@ -13,7 +13,6 @@ The phases are public because overlapped execution compiles them separately.
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import jax
 import optax
@@ -26,20 +25,6 @@ from diamond.compiler.step.model_variables import Variables, average_floats
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Batch, Metrics, Params, Task
-
-
-class StepValues(NamedTuple):
-    """The values threaded through the exchanges of a step.
-
-    Attributes:
-        leaves: Flattened gradients, or parameters once the optimizer has run.
-        rules: Rule states, as in `StateArrays`.
-        mixers: Mixer states, as in `StateArrays`.
-    """
-
-    leaves: Leaves
-    rules: dict[str, Tree]
-    mixers: dict[str, Tree]
 
 
 def init_state(
@@ -140,9 +125,10 @@ def apply_gradients(
     active: ActiveExchanges,
 ) -> StateArrays:
     """Runs phases 2 to 5 on the gradients from `compute_gradients`."""
-    values = reduce_compressed(state, gradients, model)
-    values = exchange_gradients(values, state, model, active)
-    return update_and_exchange(values, state, task, model, active)
+    gradients, mixers = model.reduce_compressed(gradients, state.mixers)
+    state = state._replace(mixers=mixers)
+    state, leaves = exchange_gradients(state, jax.tree.leaves(gradients), model, active)
+    return update_and_exchange(state, leaves, task, model, active)
 
 
 def select_exchanges(active: ActiveExchanges, subject: Subject) -> ActiveExchanges:
@@ -150,61 +136,31 @@ def select_exchanges(active: ActiveExchanges, subject: Subject) -> ActiveExchang
     return [(b, pattern) for b, pattern in active if b.exchange.subject == subject]
 
 
-def reduce_compressed(
-    state: StateArrays, gradients: Params, model: ShardedModel
-) -> StepValues:
-    """Runs ZeRO's compressed reduce-scatter, if any, and flattens the gradients."""
-    gradients, residuals = model.reduce_compressed(gradients, state.mixers)
-    mixers = {**state.mixers, **residuals}
-    return StepValues(jax.tree.leaves(gradients), state.rules, mixers)
-
-
 def exchange_gradients(
-    values: StepValues, state: StateArrays, model: ShardedModel, active: ActiveExchanges
-) -> StepValues:
-    """Runs phase 2."""
-    old_leaves = jax.tree.leaves(model.to_owned(state.params))
+    state: StateArrays, gradients: Leaves, model: ShardedModel, active: ActiveExchanges
+) -> tuple[StateArrays, Leaves]:
+    """Runs phase 2, returning the new state and the exchanged gradients."""
+    params = jax.tree.leaves(model.to_owned(state.params))
     for bound, pattern in select_exchanges(active, "gradients"):
         with bound.named_scope():
-            values = _run_exchange(values, old_leaves, bound, pattern)
-    return values
+            state, gradients = _run_exchange(state, gradients, params, bound, pattern)
+    return state, gradients
 
 
 def update_and_exchange(
-    values: StepValues,
     state: StateArrays,
+    gradients: Leaves,
     task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
 ) -> StateArrays:
     """Runs phases 3 to 5 on the exchanged gradients and returns the new state."""
     owned = model.to_owned(state.params)
-    leaves, opt_state = _run_optimizer(values.leaves, owned, state, task, active)
-    values = values._replace(leaves=leaves)
-    values, opt_state = _exchange_params(values, opt_state, owned, task, active)
-    owned = jax.tree.unflatten(jax.tree.structure(owned), values.leaves)
-    params = model.to_stored(owned)
+    old_leaves, treedef = jax.tree.flatten(owned)
+    leaves, opt_state = _run_optimizer(gradients, owned, state, task, active)
 
-    # Variables such as batch statistics are averaged only in steps that communicate.
-    variables = state.variables
-    for bound, pattern in active:
-        if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
-            with bound.named_scope():
-                variables = average_floats(variables, bound.wire)
-    return StateArrays(params, opt_state, values.rules, values.mixers, variables)
-
-
-def _exchange_params(
-    values: StepValues,
-    opt_state: optax.OptState,
-    old_params: Params,
-    task: Task,
-    active: ActiveExchanges,
-) -> tuple[StepValues, optax.OptState]:
-    """Runs phases 4 and 5, which may also average or reset the optimizer state."""
-    old_leaves, treedef = jax.tree.flatten(old_params)
     exchanges = [bound for bound, _ in active]
-    # A step that only corrects drift sends nothing and keeps its anchor.
+    # Phase 4. A step that only corrects drift sends nothing and keeps its anchor.
     due = [
         (bound, pattern)
         for bound, pattern in select_exchanges(active, "parameters")
@@ -212,26 +168,37 @@ def _exchange_params(
     ]
     for index, (bound, pattern) in enumerate(due):
         with bound.named_scope():
-            values = _run_exchange(values, old_leaves, bound, pattern)
+            state, leaves = _run_exchange(state, leaves, old_leaves, bound, pattern)
             # Do not average optimizer state that an outer axis is about to reset.
             if any(outer.exchange.resets_optimizer for outer, _ in due[index + 1 :]):
                 continue
             if bound.rule.optimizer_state == "average":
                 opt_state = average_floats(opt_state, bound.wire)
             if bound.rule.optimizer_state == "reset":
-                params = jax.tree.unflatten(treedef, values.leaves)
+                params = jax.tree.unflatten(treedef, leaves)
                 opt_state = task.optimizer.init(_select_optimized(params, exchanges))
 
     # Phase 5 must follow all of phase 4. With an earlier anchor, an inner axis would
     # count the outer axis's update in its next displacement, and undo it.
-    return _reset_anchors(values, due), opt_state
+    state = _reset_anchors(state, leaves, due)
+    params = model.to_stored(jax.tree.unflatten(treedef, leaves))
+
+    # Variables such as batch statistics are averaged only in steps that communicate.
+    variables = state.variables
+    for bound, pattern in active:
+        if bound.carries_variables and pattern not in (APPLY_PENDING, CORRECT_DRIFT):
+            with bound.named_scope():
+                variables = average_floats(variables, bound.wire)
+    return state._replace(params=params, optimizer=opt_state, variables=variables)
 
 
-def _reset_anchors(values: StepValues, due: ActiveExchanges) -> StepValues:
+def _reset_anchors(
+    state: StateArrays, leaves: Leaves, due: ActiveExchanges
+) -> StateArrays:
     """Runs phase 5, and notifies each exchange if an outer axis has run after it."""
-    rules, mixers = dict(values.rules), dict(values.mixers)
+    rules, mixers = dict(state.rules), dict(state.mixers)
     for index, (bound, pattern) in enumerate(due):
-        params = bound.get_leaves(values.leaves)
+        params = bound.get_leaves(leaves)
         rule_key, mixer_key = bound.rule_key, bound.mixer_key
         # Replicas diverge while a delayed mean is in flight, so they yield no anchor.
         if pattern != APPLY_PENDING:
@@ -240,7 +207,7 @@ def _reset_anchors(values: StepValues, due: ActiveExchanges) -> StepValues:
         if any(later.wire.axis != bound.wire.axis for later, _ in due[index + 1 :]):
             rules[rule_key] = bound.rule.on_outer_move(rules[rule_key])
             mixers[mixer_key] = bound.mixer.on_outer_move(params, mixers[mixer_key])
-    return StepValues(values.leaves, rules, mixers)
+    return state._replace(rules=rules, mixers=mixers)
 
 
 def _run_optimizer(
@@ -294,12 +261,16 @@ def _select_optimized(owned: Params, exchanges: Sequence[BoundExchange]) -> Para
 
 
 def _run_exchange(
-    values: StepValues, old_leaves: Leaves, bound: BoundExchange, pattern: int
-) -> StepValues:
+    state: StateArrays,
+    leaves: Leaves,
+    old_leaves: Leaves,
+    bound: BoundExchange,
+    pattern: int,
+) -> tuple[StateArrays, Leaves]:
     """Computes and applies a mean, or applies one that is pending from earlier."""
-    rule, rule_state = bound.rule, values.rules[bound.rule_key]
-    mixer, mixer_state = bound.mixer, values.mixers[bound.mixer_key]
-    selected = bound.get_leaves(values.leaves)
+    rule, rule_state = bound.rule, state.rules[bound.rule_key]
+    mixer, mixer_state = bound.mixer, state.mixers[bound.mixer_key]
+    selected = bound.get_leaves(leaves)
     old_params = bound.get_leaves(old_leaves)
     if pattern == APPLY_PENDING:
         pending = rule.pending_means
@@ -312,9 +283,9 @@ def _run_exchange(
         contribution = rule.contribute(selected, old_params, rule_state)
         mean, mixer_state = mixer.mean(contribution, mixer_state, pattern)
         selected, rule_state = rule.apply_mean(selected, mean, old_params, rule_state)
-    # With a server, `selected` is one shard of all leaves.
-    return StepValues(
-        selected if mixer.server else bound.set_leaves(values.leaves, selected),
-        {**values.rules, bound.rule_key: rule_state},
-        {**values.mixers, bound.mixer_key: mixer_state},
+    state = state._replace(
+        rules=state.rules | {bound.rule_key: rule_state},
+        mixers=state.mixers | {bound.mixer_key: mixer_state},
     )
+    # With a server, `selected` is one shard of all leaves.
+    return state, selected if mixer.server else bound.set_leaves(leaves, selected)

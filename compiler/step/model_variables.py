@@ -108,15 +108,13 @@ def average_variables(
     for axis in reversed(find_tight_axes(axes)):
         # Running averages of pooled statistics are already equal along the axis.
         is_pooled = _is_pooled(model, axis)
-        needs_mean = [
-            is_float(leaf) and not (is_statistic and is_pooled)
+        unequal = [
+            None if is_statistic and is_pooled else leaf
             for leaf, is_statistic in zip(leaves, are_statistics, strict=True)
         ]
-        if not any(needs_mean):
-            continue
         wire = mesh_wire(axis.name, axis.size)
         with jax.named_scope(f"{SCOPE}{axis.name}.{VARIABLES_SCOPE}"):
-            leaves = _average_leaves(leaves, needs_mean, wire)
+            leaves = merge_leaves(average_floats(unequal, wire), leaves)
     return model.start_next_step(jax.tree.unflatten(treedef, leaves))
 
 
@@ -127,15 +125,9 @@ def average_floats(tree: Any, wire: Wire) -> Any:
     assumed to be equal and are returned unchanged.
     """
     leaves, treedef = jax.tree.flatten(tree)
-    are_floats = [is_float(leaf) for leaf in leaves]
-    return jax.tree.unflatten(treedef, _average_leaves(leaves, are_floats, wire))
-
-
-def consolidate_variables(variables: Variables, dims: tuple[int, ...]) -> Variables:
-    """Reduces over the replica `dims`: the mean of floats, the minimum of integers."""
-    return jax.tree.map(
-        lambda leaf: leaf.mean(dims) if is_float(leaf) else leaf.min(dims), variables
-    )
+    floats = [leaf if is_float(leaf) else None for leaf in leaves]
+    means = average_uncompressed(wire.weigh(floats), wire)
+    return jax.tree.unflatten(treedef, merge_leaves(means, leaves))
 
 
 def join_trees(params: Params, variables: Variables) -> Params:
@@ -152,12 +144,6 @@ def join_trees(params: Params, variables: Variables) -> Params:
         is_branch = isinstance(child, Mapping) and key in joined
         joined[key] = join_trees(joined[key], child) if is_branch else child
     return joined
-
-
-def _average_leaves(leaves: list[Any], mask: Sequence[bool], wire: Wire) -> list[Any]:
-    """Averages the leaves whose `mask` entry is True, passing the others through."""
-    selected = [x if flag else None for x, flag in zip(leaves, mask, strict=True)]
-    return merge_leaves(average_uncompressed(wire.weigh(selected), wire), leaves)
 
 
 def is_float(array: Any) -> bool:

@@ -31,6 +31,10 @@ class ParameterAverage:
         shardings: Sharding of each leaf of the average, structured like the parameters.
             Programs shard the average like the optimizer state.
 
+    Attributes:
+        init: `params -> average` before the first step. It copies the parameters,
+            because `update` donates the average.
+
     Example:
         >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
         >>> average = ParameterAverage(0.5, {"w": sharding})
@@ -41,26 +45,10 @@ class ParameterAverage:
 
     def __init__(self, decay: float, shardings: Params) -> None:
         self._decay = decay
-        self._shardings = shardings
-        self._init = jax.jit(
+        self.init = jax.jit(
             lambda params: jax.tree.map(jnp.copy, params), out_shardings=shardings
         )
         self._update = jax.jit(self._blend, out_shardings=shardings, donate_argnums=0)
-
-    def shapes(self, params: Params) -> Params:
-        """Returns the average as sharded `ShapeDtypeStruct` leaves."""
-        return jax.tree.map(
-            lambda leaf, sharding: jax.ShapeDtypeStruct(
-                leaf.shape, leaf.dtype, sharding=sharding
-            ),
-            params,
-            self._shardings,
-        )
-
-    def init(self, params: Params) -> Params:
-        """Returns the average before the first step: a copy of the parameters."""
-        # `update` donates the average, so it must not alias the parameters.
-        return self._init(params)
 
     def update(self, average: Params, params: Params, step: int) -> Params:
         """Returns the updated average.

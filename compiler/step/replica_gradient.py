@@ -13,10 +13,11 @@ ZeRO axis for the loss, though still split by tensor parallelism and the like).
 If ZeRO compresses gradients, they stay full at every stage until `reduce_compressed`.
 """
 
+import copy
 import functools
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import Any
 
 import jax
@@ -27,9 +28,8 @@ from diamond.compiler.parallelism.pipeline import (
     count_microbatches,
     pipeline_value_and_grad,
 )
-from diamond.compiler.parallelism.zero import ZeroGroup, make_zero_group
+from diamond.compiler.parallelism.zero import make_zero_group
 from diamond.compiler.parallelism.zero_compressed import (
-    CompressedReduceScatter,
     make_compressed_reduce_scatter,
 )
 from diamond.compiler.plan import (
@@ -50,7 +50,7 @@ from diamond.compiler.step.global_batch import (
     gather_over_mesh,
     make_cached_loss,
 )
-from diamond.compiler.step.local_loss import Loss, make_local_loss
+from diamond.compiler.step.local_loss import make_local_loss
 from diamond.compiler.step.model_variables import (
     Variables,
     add_example_indices,
@@ -73,7 +73,7 @@ Residuals = dict[str, Any]
 PipelineFn = Callable[[Params, Variables, Batch], tuple[jax.Array, Params, Variables]]
 
 
-@dataclass(frozen=True)
+@dataclass
 class ShardedModel:
     """One device's view of a model replica. Methods must run inside `shard_map`.
 
@@ -84,6 +84,7 @@ class ShardedModel:
         num_microbatches: Number of gradient accumulation steps.
         remat: Name of the rematerialization policy.
         precision: Compute precision. With "bf16", ZeRO-3 gathers rounded parameters.
+        seed: Seeds ZeRO's stochastic codecs.
         groups: Device groups for tensor, sequence, expert and feature parallelism.
         zero: The ZeRO group, or None.
         compressed: Compressed replacement for ZeRO's reduce-scatter, or None.
@@ -91,21 +92,39 @@ class ShardedModel:
         loss: Local loss of the full parameters. None under pipeline parallelism.
         pipeline: `(params, variables, batch) -> (loss, gradients, variables)` under
             pipeline parallelism, otherwise None.
+
+    Raises:
+        ValueError: If the task's model or loss does not support a strategy.
     """
 
-    axes: tuple[MeshAxis, ...]
-    tensors: tuple[TensorSpec, ...]
-    task: Task = field(hash=False)  # It contains a dict.
-    num_microbatches: int
-    remat: str
-    precision: str
-    # The fields above determine the gradient. The rest are derived from them.
-    groups: ModelAxes = field(compare=False)
-    zero: ZeroGroup | None = field(compare=False)
-    compressed: CompressedReduceScatter | None = field(compare=False)
-    loss_scale: float = field(compare=False)
-    loss: Loss | None = field(compare=False)
-    pipeline: PipelineFn | None = field(compare=False)
+    axes: Sequence[MeshAxis]
+    tensors: Sequence[TensorSpec]
+    task: Task
+    num_microbatches: int = 1
+    remat: str = "none"
+    precision: str = "fp32"
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        # Equal models share a trace, so everything here must follow from the fields.
+        axes, task = self.axes, self.task
+        groups = self.groups = find_model_axes(axes)
+        zero_axis = find_strategy_axis(axes, vocabulary.Zero)
+        self.zero = make_zero_group(zero_axis, self.tensors) if zero_axis else None
+        self.compressed = make_compressed_reduce_scatter(axes, self.tensors, self.seed)
+        # Devices in these groups see different examples or tokens, and their gradients
+        # are summed. A compressed reduce-scatter already computes a mean.
+        summing_groups = (
+            None if self.compressed else self.zero,
+            groups.sequence,
+            groups.expert,
+        )
+        self.loss_scale = 1 / math.prod(group.size for group in summing_groups if group)
+        self.pipeline = _make_pipeline(axes, groups, task, self.loss_scale)
+        self.loss = None if self.pipeline else make_local_loss(axes, groups, task)
+
+    def __hash__(self) -> int:
+        return hash(tuple(self.axes))  # The task contains a dict, and is only compared.
 
     def to_owned(self, params: Params) -> Params:
         """Converts stored parameters to the owned layout, without communication."""
@@ -166,7 +185,8 @@ class ShardedModel:
             self.task.differentiable_gathers,
         )
         assert self.loss is not None
-        model = replace(self, loss=make_cached_loss(self.loss, gathered))
+        model = copy.copy(self)
+        model.loss = make_cached_loss(self.loss, gathered)
         return model._sum_gradients(params, variables, batch)
 
     def _sum_gradients(
@@ -197,7 +217,7 @@ class ShardedModel:
         zero = self.zero
         inputs = variables, batch, self.num_microbatches
         if zero and zero.stage == 3 and self.pipeline is None:
-            result = accumulate_gradients(self._make_zero_3_fn(zero), params, *inputs)
+            result = accumulate_gradients(self._differentiate_zero_3, params, *inputs)
             if self.compressed:
                 return result
             # Replicated parameters bypassed the gather, and thus its transpose.
@@ -225,34 +245,28 @@ class ShardedModel:
             return result._replace(gradients=self.zero.reduce_scatter(result.gradients))
         return result
 
-    def _make_zero_3_fn(self, zero: ZeroGroup) -> GradientFn:
-        """Returns a gradient function that gathers the parameters inside the loss."""
+    def _differentiate_zero_3(
+        self, shards: Params, variables: Variables, batch: Batch
+    ) -> GradientResult:
+        """Differentiates one microbatch, gathering the parameters inside the loss."""
+        zero = self.zero
+        assert zero is not None
         gather = zero.all_gather_bf16 if self.precision == "bf16" else zero.all_gather
-        if self.compressed:
-            return functools.partial(self._differentiate_unreduced, zero, gather)
 
         def loss(shards: Params, *inputs: Any) -> LossWithAux:
             return self._scaled_loss(gather(self._stop_frozen(shards)), *inputs)
 
-        # Autodiff inserts the reduce-scatter, as the transpose of the all-gather.
-        return make_gradient_fn(zero.checkpoint(loss, self.remat))
+        if self.compressed is None:
+            # Autodiff inserts the reduce-scatter, as the transpose of the all-gather.
+            gradient_fn = make_gradient_fn(zero.checkpoint(loss, self.remat))
+            return gradient_fn(shards, variables, batch)
 
-    def _differentiate_unreduced(
-        self,
-        zero: ZeroGroup,
-        gather: Callable[[Params], Params],
-        shards: Params,
-        variables: Variables,
-        batch: Batch,
-    ) -> GradientResult:
-        """Differentiates one microbatch under ZeRO-3, and returns full gradients.
-
-        A codec needs the local gradient before any reduction, so the gather must not be
-        transposed. The gradient is instead taken with respect to placeholders shaped
-        like the full parameters, whose values are never read.
-        """
-
-        def loss(placeholders: Params, shards: Params, *inputs: Any) -> LossWithAux:
+        # A codec needs the local gradient before any reduction, so the gather must not
+        # be transposed. The gradient is instead taken with respect to placeholders
+        # shaped like the full parameters, whose values are never read.
+        def unreduced_loss(
+            placeholders: Params, shards: Params, *inputs: Any
+        ) -> LossWithAux:
             params = zero.all_gather_without_transpose(gather, shards, placeholders)
             return self._scaled_loss(params, *inputs)
 
@@ -263,7 +277,7 @@ class ShardedModel:
             jnp.zeros(to_local_tensor(tensor, sizes).shape, leaf.dtype)
             for tensor, leaf in zip(self.tensors, leaves, strict=True)
         ]
-        gradient_fn = make_gradient_fn(zero.checkpoint(loss, self.remat))
+        gradient_fn = make_gradient_fn(zero.checkpoint(unreduced_loss, self.remat))
         result = gradient_fn(placeholders, shards, variables, batch)
         return result._replace(gradients=jax.tree.unflatten(treedef, result.gradients))
 
@@ -299,14 +313,14 @@ class ShardedModel:
         """Runs ZeRO's compressed reduce-scatter; a no-op without compression.
 
         Returns:
-            Gradients in the owned layout, and the entries of `residuals` that changed.
+            Gradients in the owned layout, and `residuals` with ZeRO's entry updated.
         """
         if self.compressed is None:
-            return gradients, {}
+            return gradients, residuals
         key = self.compressed.state_key
         leaves, treedef = jax.tree.flatten(gradients)
         shards, residual = self.compressed.mean(leaves, residuals[key])
-        return jax.tree.unflatten(treedef, shards), {key: residual}
+        return jax.tree.unflatten(treedef, shards), residuals | {key: residual}
 
 
 # Only the latest model is kept, because a task may hold on to initial weights.
@@ -314,47 +328,6 @@ class ShardedModel:
 def _jit_gradient(model: ShardedModel) -> GradientFn:
     """Lets the plan and all variants of the step share one trace of the gradient."""
     return jax.jit(model._value_and_grad, inline=True)
-
-
-def shard_model(
-    axes: Sequence[MeshAxis],
-    tensors: Sequence[TensorSpec],
-    task: Task,
-    num_microbatches: int = 1,
-    remat: str = "none",
-    precision: str = "fp32",
-    seed: int = 0,
-) -> ShardedModel:
-    """Builds the `ShardedModel` for the parallelism strategies of the mesh axes.
-
-    `seed` seeds ZeRO's stochastic codecs. See `ShardedModel` for the other arguments.
-
-    Raises:
-        ValueError: If the task's model or loss does not support a strategy.
-    """
-    groups = find_model_axes(axes)
-    zero_axis = find_strategy_axis(axes, vocabulary.Zero)
-    zero = make_zero_group(zero_axis, tensors) if zero_axis else None
-    compressed = make_compressed_reduce_scatter(axes, tensors, seed)
-    # Devices in these groups see different examples or tokens, and their gradients are
-    # summed. A compressed reduce-scatter already computes a mean.
-    summing_groups = (None if compressed else zero, groups.sequence, groups.expert)
-    loss_scale = 1 / math.prod(group.size for group in summing_groups if group)
-    pipeline = _make_pipeline(axes, groups, task, loss_scale)
-    return ShardedModel(
-        axes=tuple(axes),
-        tensors=tuple(tensors),
-        task=task,
-        num_microbatches=num_microbatches,
-        remat=remat,
-        precision=precision,
-        groups=groups,
-        zero=zero,
-        compressed=compressed,
-        loss_scale=loss_scale,
-        loss=make_local_loss(axes, groups, task) if pipeline is None else None,
-        pipeline=pipeline,
-    )
 
 
 def _make_pipeline(

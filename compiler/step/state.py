@@ -175,6 +175,15 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
         task: Provides the pytree structures of the parameters and the optimizer state.
     """
     params = task.abstract_params()
+    # Optimizer moments are sharded like their parameters. Under a parameter server they
+    # belong to one flat shard instead, so only the replica dims are sharded.
+    owned = _make_param_specs(params, replica_dims.params, plan.tensors)
+    optimizer = PartitionSpec(*replica_dims.optimizer)
+    has_server = replica_dims.optimizer != replica_dims.params
+    if not has_server and any(tensor.cuts for tensor in plan.tensors):
+        opt_state = jax.eval_shape(task.optimizer.init, params)
+        optimizer = label_param_arrays(opt_state, owned, default=optimizer)
+
     # ZeRO-1/2 updates shards, but stores the gathered parameters between steps.
     stored = [drop_gathered_axes(tensor, plan.axes) for tensor in plan.tensors]
     batch_axes = tuple(axis.name for axis in plan.axes if axis.splits_batch)
@@ -190,12 +199,12 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     return ArraySpecs(
         state=StateArrays(
             _make_param_specs(params, replica_dims.params, stored),
-            _make_optimizer_specs(plan, replica_dims, task, params),
+            optimizer,
             {key: PartitionSpec(*axes) for key, axes in replica_dims.rules.items()},
             {key: PartitionSpec(*axes) for key, axes in replica_dims.mixers.items()},
             PartitionSpec(*replica_dims.params),
         ),
-        owned=_make_param_specs(params, replica_dims.params, plan.tensors),
+        owned=owned,
         one_replica=_make_param_specs(params, ensemble_axes, stored),
         one_replica_variables=PartitionSpec(*ensemble_axes),
         per_replica=_make_param_specs(params, plan.replica_axes, stored),
@@ -217,17 +226,3 @@ def _make_param_specs(
         for tensor in tensors
     ]
     return jax.tree.unflatten(jax.tree.structure(params), specs)
-
-
-def _make_optimizer_specs(
-    plan: Plan, replica_dims: ReplicaDims, task: Task, params: Params
-) -> Tree:
-    # Optimizer moments are sharded like their parameters. Under a parameter server they
-    # belong to one flat shard instead, so only the replica dims are sharded.
-    replica_spec = PartitionSpec(*replica_dims.optimizer)
-    has_server = replica_dims.optimizer != replica_dims.params
-    if has_server or not any(tensor.cuts for tensor in plan.tensors):
-        return replica_spec
-    opt_state = jax.eval_shape(task.optimizer.init, params)
-    param_specs = _make_param_specs(params, replica_dims.optimizer, plan.tensors)
-    return label_param_arrays(opt_state, param_specs, default=replica_spec)

@@ -51,11 +51,20 @@ class XlaPartition(NamedTuple):
         """
         manual_axes = frozenset(mesh.axis_names) - {self.axis}
 
+        def constrain(leaf: jax.Array, spec: PartitionSpec) -> Any:
+            """Constrains the last dims of a parameter or gradient."""
+            leading = (None,) * (leaf.ndim - len(spec))
+            full_spec = PartitionSpec(*leading, *spec)
+            # A bare spec needs the ambient mesh that only `shard_map` provides.
+            sharding = full_spec if manual_axes else NamedSharding(mesh, full_spec)
+            return jax.lax.with_sharding_constraint(leaf, sharding)
+
         def constrained_body(params: Params, *arguments: Any) -> tuple[Any, Params]:
+            specs = jax.tree.unflatten(jax.tree.structure(params), self.specs)
             with jax.named_scope(f"{SCOPE}{self.name}"):
-                params = self._constrain(params, mesh, manual_axes)
+                params = jax.tree.map(constrain, params, specs)
                 metrics, gradients = body(params, *arguments)
-                return metrics, self._constrain(gradients, mesh, manual_axes)
+                return metrics, jax.tree.map(constrain, gradients, specs)
 
         if not manual_axes:
             return constrained_body
@@ -67,20 +76,6 @@ class XlaPartition(NamedTuple):
             axis_names=manual_axes,
             check_vma=False,
         )
-
-    def _constrain(
-        self, params: Params, mesh: Mesh | AbstractMesh, manual_axes: frozenset[str]
-    ) -> Params:
-        """Constrains the last dims of parameters to their specs."""
-        leaves, treedef = jax.tree.flatten(params)
-        constrained = []
-        for leaf, spec in zip(leaves, self.specs, strict=True):
-            leading = (None,) * (leaf.ndim - len(spec))
-            full_spec = PartitionSpec(*leading, *spec)
-            # A bare spec needs the ambient mesh that only `shard_map` provides.
-            sharding = full_spec if manual_axes else NamedSharding(mesh, full_spec)
-            constrained.append(jax.lax.with_sharding_constraint(leaf, sharding))
-        return jax.tree.unflatten(treedef, constrained)
 
 
 def find_partition(

@@ -139,8 +139,10 @@ class Mixture(nnx.Module):
         if self.expert_group is None:
             y = self._apply_experts(x)
         else:
-            x = self.expert_group.to_experts(x)
-            y = self.expert_group.from_experts(self._apply_experts(x))
+            # [E, C, width] -> [E/N, N C, width] on each of N devices, and back.
+            x = self.expert_group.all_to_all(x, split_dim=0, concat_dim=1)
+            y = self._apply_experts(x)
+            y = self.expert_group.all_to_all(y, split_dim=1, concat_dim=0)
         y = slots.combine(y, weights)
         # Under tensor parallelism these are partial sums. Reducing after the combine
         # sends one vector per token instead of one per slot.

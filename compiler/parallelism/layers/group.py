@@ -13,9 +13,9 @@ models using model parallelism", arXiv 1909.08053, 2019; section 3 calls them f 
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 from jax.ad_checkpoint import checkpoint_name
@@ -23,6 +23,15 @@ from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
+
+T = TypeVar("T")
+
+
+def apply_linear(forward: Callable[[T], T], transpose: Callable[[T], T], x: T) -> T:
+    """Returns `forward(x)`, with `transpose` as its backward pass."""
+    function = custom_vjp(forward)
+    function.defvjp(lambda x: (forward(x), None), lambda _, g: (transpose(g),))
+    return function(x)
 
 
 @dataclass(frozen=True)
@@ -46,17 +55,13 @@ class DeviceGroup:
 
     def copy_to_group(self, x: jax.Array) -> jax.Array:
         """Marks a replicated input of a sharded layer, to all-reduce its gradient."""
-        identity = custom_vjp(lambda x: x)
-        identity.defvjp(lambda x: (x, None), lambda _, g: (self._sum_in_fp32(g),))
-        y: jax.Array = identity(x)
-        return y
+        return apply_linear(lambda x: x, self._sum_in_fp32, x)
 
     def sum_over_group(self, x: jax.Array) -> jax.Array:
         """All-reduces a sharded layer's partial outputs, with an identity VJP."""
-        all_reduce = custom_vjp(self._sum_in_fp32)
-        all_reduce.defvjp(lambda x: (self._sum_in_fp32(x), None), lambda _, g: (g,))
+        x = apply_linear(self._sum_in_fp32, lambda g: g, x)
         # The name lets a remat policy save the result instead of communicating again.
-        total: jax.Array = checkpoint_name(all_reduce(x), COLLECTIVE_OUTPUT)
+        total: jax.Array = checkpoint_name(x, COLLECTIVE_OUTPUT)
         return total
 
     def max_over_group(self, x: jax.Array) -> jax.Array:
@@ -96,12 +101,12 @@ class DeviceGroup:
     def all_to_all(self, x: jax.Array, split_dim: int, concat_dim: int) -> jax.Array:
         """Reshards `x`: `split_dim` shrinks and `concat_dim` grows by `size` times."""
         # The bitcast in `move_as_bits` has no gradient, so the VJP is spelled out.
-        reshard = custom_vjp(lambda x: self._reshard(x, split_dim, concat_dim))
-        reshard.defvjp(
-            lambda x: (self._reshard(x, split_dim, concat_dim), None),
-            lambda _, g: (self._reshard(g, concat_dim, split_dim),),
+        x = apply_linear(
+            lambda x: self._reshard(x, split_dim, concat_dim),
+            lambda g: self._reshard(g, concat_dim, split_dim),
+            x,
         )
-        y: jax.Array = checkpoint_name(reshard(x), COLLECTIVE_OUTPUT)
+        y: jax.Array = checkpoint_name(x, COLLECTIVE_OUTPUT)
         return y
 
     def _reshard(self, x: jax.Array, split_dim: int, concat_dim: int) -> jax.Array:

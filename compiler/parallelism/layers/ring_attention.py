@@ -32,19 +32,18 @@ References:
 
 import math
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import custom_vjp
+from optax.tree_utils import tree_add, tree_where
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
-
-Tree = TypeVar("Tree")
 
 
 class KeyValue(NamedTuple):
@@ -236,10 +235,12 @@ def _forward(
         # The second product is of the early chunks if the keys come from a lower rank,
         # and of the late chunks otherwise. Selecting operands avoids computing both.
         use_early = hop <= ring.rank
-        q_chunk, kv_chunk = _where(use_early, (q_early, kv_early), (q_late, kv_late))
+        q_chunk, kv_chunk = tree_where(
+            use_early, (q_early, kv_early), (q_late, kv_late)
+        )
         chunk_sums = attend_chunk(q_chunk, *kv_chunk)
-        merged = merge_sums(_where(use_early, early, late), chunk_sums)
-        early, late = _where(use_early, (merged, late), (early, merged))
+        merged = merge_sums(tree_where(use_early, early, late), chunk_sums)
+        early, late = tree_where(use_early, (merged, late), (early, merged))
         return (early, late, kv), None
 
     hops = jnp.arange(1, ring.size)
@@ -269,7 +270,7 @@ def _backward(
     dq_early, dkv_early = attend_chunk_vjp(early, *kv_early, is_causal=True)
     dq, dkv = attend_chunk_vjp(late, *kv_early)
     dq_late, dkv_late = attend_chunk_vjp(late, *kv_late, is_causal=True)
-    local_grads = _Gradients(dq_early, dq + dq_late, _add(dkv_early, dkv), dkv_late)
+    local_grads = _Gradients(dq_early, dq + dq_late, tree_add(dkv_early, dkv), dkv_late)
 
     def ring_step(carry: _BackwardCarry, hop: jax.Array) -> tuple[_BackwardCarry, None]:
         """Differentiates the two products of the matching forward hop."""
@@ -278,14 +279,16 @@ def _backward(
         use_early = hop <= ring.rank
         kv_early, kv_late = kv.split_chunks()
         dq, dkv = attend_chunk_vjp(late, *kv_early)
-        queries, kv_chunk = _where(use_early, (early, kv_early), (late, kv_late))
+        queries, kv_chunk = tree_where(use_early, (early, kv_early), (late, kv_late))
         chunk_grads = attend_chunk_vjp(queries, *kv_chunk)
         # The chunks that were not selected get no gradient from the second product.
         zeros = jax.tree.map(jnp.zeros_like, chunk_grads)
-        dq_early, dkv_early = _where(use_early, chunk_grads, zeros)
-        dq_late, dkv_late = _where(use_early, zeros, chunk_grads)
-        hop_grads = _Gradients(dq_early, dq + dq_late, _add(dkv, dkv_early), dkv_late)
-        grads = _add(grads, hop_grads)
+        dq_early, dkv_early = tree_where(use_early, chunk_grads, zeros)
+        dq_late, dkv_late = tree_where(use_early, zeros, chunk_grads)
+        hop_grads = _Gradients(
+            dq_early, dq + dq_late, tree_add(dkv, dkv_early), dkv_late
+        )
+        grads = tree_add(grads, hop_grads)
         # Key and value gradients move on ahead of their keys and values, so the shift
         # in the last hop delivers them to their owner.
         dkv_early, dkv_late = ring.shift((grads.dkv_early, grads.dkv_late))
@@ -293,7 +296,7 @@ def _backward(
 
     carry = (jax.tree.map(jnp.zeros_like, local_grads), local_kv)
     (remote_grads, _), _ = jax.lax.scan(ring_step, carry, jnp.arange(1, ring.size))
-    grads = _add(local_grads, remote_grads)
+    grads = tree_add(local_grads, remote_grads)
     dq = _scale_by_head_dim(jnp.concatenate([grads.dq_early, grads.dq_late], axis=1))
     dk = jnp.concatenate([grads.dkv_early.k, grads.dkv_late.k], axis=1)
     dv = jnp.concatenate([grads.dkv_early.v, grads.dkv_late.v], axis=1)
@@ -307,13 +310,3 @@ def _scale_by_head_dim(x: jax.Array) -> jax.Array:
     # Both passes must round the queries identically. Otherwise the recomputed scores
     # do not match the saved log-sum-exp, and the weights do not sum to 1.
     return x / math.sqrt(x.shape[-1])
-
-
-def _where(condition: jax.Array, if_true: Tree, if_false: Tree) -> Tree:
-    tree: Tree = jax.tree.map(partial(jnp.where, condition), if_true, if_false)
-    return tree
-
-
-def _add(first: Tree, second: Tree) -> Tree:
-    total: Tree = jax.tree.map(jnp.add, first, second)
-    return total

@@ -10,12 +10,8 @@ bubble, the fraction of time that a stage is idle if all operations take equally
 from collections.abc import Sequence
 
 from diamond.compiler.parallelism.stages.table import (
-    Column,
     ScheduleTable,
     Work,
-    WorkKeys,
-    collect_work_keys,
-    is_ready,
     schedule_work,
     verify_table,
 )
@@ -118,32 +114,14 @@ def zero_bubble(num_stages: int, num_microbatches: int) -> ScheduleTable:
         (True, 2)
     """
     orders = _order_1f1b(num_stages, num_microbatches)
-    deferred: list[list[Work]] = [[] for _ in orders]
-    done: WorkKeys = set()
-    ticks: list[Column] = []
-    while any(orders) or any(deferred):
-        column = tuple(
-            _pop_next_work(orders[stage], deferred[stage], stage, num_stages, done)
-            for stage in range(num_stages)
-        )
-        done |= collect_work_keys(column)
-        ticks.append(column)
-    return ScheduleTable(num_stages, num_microbatches, num_chunks=1, ticks=tuple(ticks))
-
-
-def _pop_next_work(
-    order: list[Work], deferred: list[Work], stage: int, num_stages: int, done: WorkKeys
-) -> Work | None:
-    """Dequeues a stage's next F or B if it can run, otherwise a deferred W."""
-    if order and is_ready(order[0], stage, num_stages, num_chunks=1, done=done):
-        if order[0].kind == "B":
-            deferred.append(Work("W", order[0].microbatch))
-            return order.pop(0)
-        # A microbatch is stored from F until W. Stay within 1F1B's peak of S.
-        kinds = [kind for kind, _, position in done if position == stage]
-        if kinds.count("F") - kinds.count("W") < num_stages:
-            return order.pop(0)
-    return deferred.pop(0) if deferred else None
+    for order in orders:
+        for m in range(num_microbatches):
+            # A microbatch is stored from F until W. To stay within 1F1B's peak of S,
+            # W must precede the F that is S microbatches later.
+            deadline = Work("F", m + num_stages)
+            index = order.index(deadline) if deadline in order else len(order)
+            order.insert(index, Work("W", m))
+    return schedule_work(orders, num_microbatches)
 
 
 def _order_1f1b(num_stages: int, num_microbatches: int) -> list[list[Work]]:

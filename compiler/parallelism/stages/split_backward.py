@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
-Vars = set[Any]
 Equations = Sequence[core.JaxprEqn]
 InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
 
@@ -107,8 +106,12 @@ def _plan_weight_pass(
     deferred = [e for e in _select_needed(jaxpr.eqns, d_weights) if e not in b_eqns]
     # W recomputes values that depend only on the weights, such as bf16 copies. Saving
     # them would take as much memory as the weights for each waiting microbatch.
-    weight_derived = _find_computable(jaxpr.eqns, {*weight_vars, *jaxpr.constvars})
-    recomputable = [eqn for eqn in b_eqns if _collect_inputs([eqn]) <= weight_derived]
+    weight_derived = {*weight_vars, *jaxpr.constvars}
+    recomputable = []
+    for eqn in jaxpr.eqns:
+        if _collect_inputs([eqn]) <= weight_derived:
+            weight_derived.update(eqn.outvars)
+            recomputable.append(eqn)
     recomputed = _select_needed(recomputable, _collect_inputs(deferred))
     w_eqns = [eqn for eqn in jaxpr.eqns if eqn in deferred or eqn in recomputed]
 
@@ -124,17 +127,8 @@ def _is_var(atom: Any) -> bool:
     return not isinstance(atom, core.Literal)
 
 
-def _collect_inputs(eqns: Iterable[core.JaxprEqn]) -> Vars:
+def _collect_inputs(eqns: Iterable[core.JaxprEqn]) -> set[Any]:
     return {atom for eqn in eqns for atom in eqn.invars if _is_var(atom)}
-
-
-def _find_computable(eqns: Iterable[core.JaxprEqn], sources: Vars) -> Vars:
-    """Returns `sources` and every variable that depends on them alone."""
-    computable = set(sources)
-    for eqn in eqns:
-        if _collect_inputs([eqn]) <= computable:
-            computable.update(eqn.outvars)
-    return computable
 
 
 def _select_needed(eqns: Equations, results: Iterable[Any]) -> Equations:

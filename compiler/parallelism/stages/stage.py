@@ -11,6 +11,7 @@ first chunk, and the head and loss, which run with the last.
 
 import functools
 from collections.abc import Callable
+from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -18,7 +19,10 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.stages.slots import SlottedTable, StageTick
-from diamond.compiler.parallelism.stages.split_backward import SplitBackward
+from diamond.compiler.parallelism.stages.split_backward import (
+    SplitBackward,
+    split_backward,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BlockOutput,
     PipelineParts,
@@ -35,20 +39,6 @@ class StageSums(NamedTuple):
     block_grads: Any
 
 
-class StageBuffers(NamedTuple):
-    """Arrays stored between ticks, each with shape `[slots, ...]`.
-
-    Attributes:
-        inputs: Chunk inputs received from the previous stage.
-        gradients: Cotangents of chunk outputs received from the next stage.
-        residuals: Arrays that B saves for W. Empty unless the backward pass is split.
-    """
-
-    inputs: jax.Array
-    gradients: jax.Array
-    residuals: list[jax.Array]
-
-
 class StageVariables(NamedTuple):
     """Non-parameter state such as batch statistics. Both are None if stateless."""
 
@@ -57,10 +47,20 @@ class StageVariables(NamedTuple):
 
 
 class StageCarry(NamedTuple):
-    """The carry of the scan over ticks."""
+    """The carry of the scan over ticks. Each buffer has the shape `[slots, ...]`.
+
+    Attributes:
+        sums: The loss and gradients so far.
+        inputs: Buffer of chunk inputs received from the previous stage.
+        gradients: Buffer of output cotangents received from the next stage.
+        residuals: Buffers that B fills for W. Empty unless the backward pass is split.
+        variables: The current non-parameter state.
+    """
 
     sums: StageSums
-    buffers: StageBuffers
+    inputs: jax.Array
+    gradients: jax.Array
+    residuals: list[jax.Array]
     variables: StageVariables
 
 
@@ -74,7 +74,8 @@ class Outbox(NamedTuple):
 TickResult = tuple[StageCarry, Outbox]
 
 
-class Stage(NamedTuple):
+@dataclass(frozen=True)
+class Stage:
     """One device's inputs to a pipelined step, and the operations on them.
 
     Attributes:
@@ -85,7 +86,6 @@ class Stage(NamedTuple):
         block_params: This stage's block parameters, stacked on a leading dim.
         microbatches: Batch arrays, reshaped to `[microbatches, examples, ...]`.
         variables: Non-parameter state at the start of the step.
-        split_backward: A chunk's B and W functions, or None if the schedule has no W.
     """
 
     table: ScheduleTable
@@ -95,26 +95,29 @@ class Stage(NamedTuple):
     block_params: Any
     microbatches: dict[str, jax.Array]
     variables: StageVariables
-    split_backward: SplitBackward | None = None
 
     def init_carry(self, slots: SlottedTable) -> StageCarry:
         """Returns zero sums, and zero buffers with the sizes that `slots` requires."""
-        x = self.activation_shape()
-        residuals = self.split_backward.residual_shapes if self.split_backward else []
+        x = self._activation_shape
+        residuals = (
+            self._split_vjp.residual_shapes if self.table.splits_backward else []
+        )
         grads = jax.tree.map(jnp.zeros_like, (self.end_params, self.block_params))
         head_args = self.end_params, self.variables.ends, x, self._read_microbatch(0)
         loss, _ = jax.eval_shape(self.parts.head_loss, *head_args)
-        buffers = StageBuffers(
+        return StageCarry(
+            StageSums(jnp.zeros((), loss.dtype), *grads),
             jnp.zeros((slots.num_inputs, *x.shape), x.dtype),
             jnp.zeros((slots.num_gradients, *x.shape), x.dtype),
             [jnp.zeros((slots.num_residuals, *r.shape), r.dtype) for r in residuals],
+            self.variables,
         )
-        sums = StageSums(jnp.zeros((), loss.dtype), *grads)
-        return StageCarry(sums, buffers, self.variables)
 
     def make_branches(self, ticks: TickRange) -> list[Callable[..., TickResult]]:
         """Returns a branch `(carry, tick) -> (carry, outbox)` per kind in `ticks`."""
-        backward = self._input_backward if self.split_backward else self._backward
+        backward = (
+            self._input_backward if self.table.splits_backward else self._backward
+        )
         # The order matches `slots.KINDS`.
         ops = (self._idle, self._forward, backward, self._weight_backward)
         last_position = self.table.num_stages * self.table.num_chunks - 1
@@ -126,15 +129,21 @@ class Stage(NamedTuple):
             branches.append(scopes.on_every_chunk(functools.partial(ops[kind], scopes)))
         return branches
 
-    def activation_shape(self) -> jax.ShapeDtypeStruct:
-        """Returns the shape and dtype of the activations passed between stages."""
+    @functools.cached_property
+    def _activation_shape(self) -> jax.ShapeDtypeStruct:
+        """The shape and dtype of the activations passed between stages."""
         args = self.end_params, self.variables.ends, self._read_microbatch(0)
         shape: jax.ShapeDtypeStruct = jax.eval_shape(self.parts.embed, *args)[0]
         return shape
 
-    def apply_stateless_chunk(self, params: Any, x: jax.Array) -> BlockOutput:
-        """Applies stacked blocks that have no variables."""
-        return self._apply_chunk(params, None, x, microbatch_index=0)[0]
+    @functools.cached_property
+    def _split_vjp(self) -> SplitBackward:
+        """The B and W functions of a chunk without variables."""
+        return split_backward(
+            lambda params, x: self._apply_chunk(params, None, x, microbatch_index=0)[0],
+            self.block_params,
+            self._activation_shape,
+        )
 
     def _idle(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
@@ -180,33 +189,32 @@ class Stage(NamedTuple):
         sums, end_vars, d_output = self._backprop_loss(scopes, carry, tick, output)
         chunk_grads, dx = vjp_fn(d_output)
         sums = _add_chunk_gradients(sums, chunk_grads, tick)
-        carry = StageCarry(sums, carry.buffers, StageVariables(end_vars, block_vars))
+        carry = carry._replace(
+            sums=sums, variables=StageVariables(end_vars, block_vars)
+        )
         return self._backprop_input(scopes, carry, tick, dx)
 
     def _input_backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
     ) -> TickResult:
         """Runs a split B: computes only dx, which the previous stage waits for."""
-        assert self.split_backward is not None
         x = self._read_input(scopes, carry, tick)
         params = self._read_chunk(self.block_params, tick)
-        output, input_vjp = self.split_backward.forward(params, x)
+        output, input_vjp = self._split_vjp.forward(params, x)
         sums, _, d_output = self._backprop_loss(scopes, carry, tick, output)
         dx, residuals = input_vjp(d_output)
-        pairs = zip(carry.buffers.residuals, residuals, strict=True)
+        pairs = zip(carry.residuals, residuals, strict=True)
         residuals = [write_slot(buffer, r, tick.residual_slot) for buffer, r in pairs]
-        buffers = carry.buffers._replace(residuals=residuals)
-        carry = carry._replace(sums=sums, buffers=buffers)
+        carry = carry._replace(sums=sums, residuals=residuals)
         return self._backprop_input(scopes, carry, tick, dx)
 
     def _weight_backward(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
     ) -> TickResult:
         """Runs W: computes the weight gradients that B deferred."""
-        assert self.split_backward is not None
-        residuals = [_read_slot(b, tick.residual_slot) for b in carry.buffers.residuals]
+        residuals = [_read_slot(b, tick.residual_slot) for b in carry.residuals]
         params = self._read_chunk(self.block_params, tick)
-        chunk_grads = self.split_backward.weight_vjp(params, residuals)
+        chunk_grads = self._split_vjp.weight_vjp(params, residuals)
         sums = _add_chunk_gradients(carry.sums, chunk_grads, tick)
         return carry._replace(sums=sums), self._make_empty_outbox()
 
@@ -239,11 +247,7 @@ class Stage(NamedTuple):
             return new_sums, new_vars, dy
 
         def read_cotangent() -> tuple[StageSums, Any, jax.Array]:
-            return (
-                sums,
-                end_vars,
-                _read_slot(carry.buffers.gradients, tick.gradient_slot),
-            )
+            return sums, end_vars, _read_slot(carry.gradients, tick.gradient_slot)
 
         is_last = tick.position == scopes.last_position
         new_sums, new_vars, dy = jax.lax.cond(
@@ -276,7 +280,7 @@ class Stage(NamedTuple):
         )
         variables = carry.variables._replace(ends=end_vars)
         outbox = self._make_empty_outbox()._replace(gradient=dx)
-        return StageCarry(sums, carry.buffers, variables), outbox
+        return carry._replace(sums=sums, variables=variables), outbox
 
     def _read_input(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick
@@ -289,7 +293,7 @@ class Stage(NamedTuple):
             x, _ = self.parts.embed(self.end_params, carry.variables.ends, microbatch)
             return x
 
-        read = functools.partial(_read_slot, carry.buffers.inputs, tick.input_slot)
+        read = functools.partial(_read_slot, carry.inputs, tick.input_slot)
         x: jax.Array = jax.lax.cond(tick.position == 0, embed, read)
         return x
 
@@ -326,7 +330,7 @@ class Stage(NamedTuple):
 
     def _make_empty_outbox(self) -> Outbox:
         # All branches of a switch must return the same shapes, even with no message.
-        x = self.activation_shape()
+        x = self._activation_shape
         zeros = jnp.zeros(x.shape, x.dtype)
         return Outbox(zeros, zeros)
 

@@ -92,7 +92,8 @@ def schedule_work(
     """Builds a table by starting each operation as soon as its inputs are ready.
 
     Args:
-        orders: For each stage, the operations in execution order.
+        orders: For each stage, the operations in execution order. A stage that would
+            otherwise idle runs a later W ahead of its turn.
         num_microbatches: Number of microbatches per step.
         num_chunks: Number of chunks per stage.
 
@@ -107,16 +108,19 @@ def schedule_work(
         # `done` is updated after the tick, so no stage sees a concurrent result.
         column: list[Work | None] = [None] * num_stages
         for stage, order in enumerate(remaining):
-            if order and is_ready(order[0], stage, num_stages, num_chunks, done):
-                column[stage] = order.pop(0)
+            for index, work in enumerate(order):
+                may_start = index == 0 or work.kind == "W"
+                if may_start and _is_ready(work, stage, num_stages, num_chunks, done):
+                    column[stage] = order.pop(index)
+                    break
         if not any(column):
             raise ValueError(f"no stage can continue at tick {len(ticks)}")
-        done |= collect_work_keys(column)
+        done |= _collect_work_keys(column)
         ticks.append(tuple(column))
     return ScheduleTable(num_stages, num_microbatches, num_chunks, tuple(ticks))
 
 
-def is_ready(
+def _is_ready(
     work: Work, stage: int, num_stages: int, num_chunks: int, done: WorkKeys
 ) -> bool:
     """Whether `done` contains every operation that `work` on `stage` depends on."""
@@ -131,7 +135,7 @@ def is_ready(
     return has_cotangent and ("F", work.microbatch, position) in done
 
 
-def collect_work_keys(column: Sequence[Work | None]) -> WorkKeys:
+def _collect_work_keys(column: Sequence[Work | None]) -> WorkKeys:
     """Returns the work of a tick, as (kind, microbatch, position)."""
     return {
         (work.kind, work.microbatch, work.chunk * len(column) + stage)
@@ -150,12 +154,12 @@ def verify_table(table: ScheduleTable) -> None:
     done: WorkKeys = set()
     for tick, column in enumerate(table.ticks):
         for stage, work in enumerate(column):
-            if work and not is_ready(work, stage, len(column), table.num_chunks, done):
+            if work and not _is_ready(work, stage, len(column), table.num_chunks, done):
                 raise ValueError(
                     f"tick {tick}, stage {stage}: {_describe_work(work)} runs before "
                     "its inputs are ready"
                 )
-        done |= collect_work_keys(column)
+        done |= _collect_work_keys(column)
 
 
 def _verify_counts(table: ScheduleTable) -> None:

@@ -21,7 +21,7 @@ from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.plan import Agreement, Exchange, TensorSpec
 from diamond.compiler.step.bound_exchanges import BoundExchange
 from diamond.compiler.step.member_step import init_state, run_step
-from diamond.compiler.step.replica_gradient import shard_model
+from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import AllReduce, NoCompression, Synchronous
@@ -64,7 +64,7 @@ def trained(
     part = _part(rule_of(wire), wire)
     task = _task(optimizer or optax.sgd(LR))
     tensors = tuple(TensorSpec(str(i), s, "float32") for i, s in enumerate(SHAPES))
-    whole = shard_model((), tensors, task)
+    whole = ShardedModel((), tensors, task)
     first = jax.tree.map(lambda leaf: jnp.stack([leaf] * size), _leaves(START))
     arrays = _mapped(
         lambda params: init_state(params, None, task, whole, (part,)), size
