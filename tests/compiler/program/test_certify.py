@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import (
     Synchronous,
 )
 from tests.compiler.programs import program_of, scheme_over
+from tests.helpers.schemes import task_of
 
 
 @pytest.fixture(scope="module")
@@ -177,7 +178,7 @@ def test_equal_programs_of_other_names_are_not_mixed_up_on_the_disk() -> None:
 def test_a_step_that_was_certified_is_read_from_the_disk() -> None:
     scheme = scheme_over((2, Synchronous(), Int8(block=4)))
     program_of(scheme).certify()
-    program = program_of(scheme)
+    program = program_of(scheme, task_of(scheme))  # not the shared, compiled one
     [due] = list_step_variants(program.plan)
     events = []
 
