@@ -2,7 +2,7 @@
 
 The server holds the only parameters and optimizer state. A member (a separate process)
 pulls the parameters, computes the gradient of its batch shard, and pushes it back in
-compressed form. This module compiles both sides: `build_worker` the gradient
+compressed form. This module compiles both sides: `build_gradient_island` the gradient
 computation, and `make_update` the server's optimizer step. `WireFormat` encodes their
 messages, and the protocol that connects them is in `runtime/islands/server/`.
 """
@@ -58,7 +58,7 @@ class Push(NamedTuple):
     rank: int
 
 
-def build_worker(
+def build_gradient_island(
     scheme: Scheme, task: Task, batch_shapes: BatchShapes, devices: Sequence[jax.Device]
 ) -> Island:
     """Builds a single-member program that only computes gradients.

@@ -62,7 +62,7 @@ class ParameterAverage:
 
     def _blend(self, average: Params, params: Params, step: jax.Array) -> Params:
         def blend_leaf(old: jax.Array, new: jax.Array) -> jax.Array:
-            n = step.astype(old.dtype)
+            n = step.astype(old.dtype)  # Stored parameters are fp32 or fp64.
             decay = jnp.minimum(self._decay, (1 + n) / (10 + n))
             return decay * old + (1 - decay) * new
 

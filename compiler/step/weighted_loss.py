@@ -33,7 +33,7 @@ WEIGHT = "weight"
 _FACTOR_KEY = "diamond.factor"
 
 
-def divide_by_weight(task: Task) -> Task:
+def with_weighted_loss(task: Task) -> Task:
     """Moves a task's `Mean`-valued loss to `weighted_loss` and makes `loss` scalar."""
     weighted_loss: Callable[..., Any] = task.loss
 

@@ -30,7 +30,7 @@ from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.checkpoints.layout import MESH_FIELD, drop_layout
-from diamond.runtime.data.dataset import CONTENTS, Fingerprint
+from diamond.runtime.data.dataset import CONTENTS_KEY, Fingerprint
 from diamond.runtime.failures import SetupError
 
 LIBRARIES = ("diamondc", "jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
@@ -137,9 +137,9 @@ def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
     current digests are substituted. Newer metadata is returned unchanged.
     """
     fields = _read_strings(saved, "fields")
-    if fingerprint.legacy_digest is None or CONTENTS not in fields:
+    if fingerprint.legacy_digest is None or CONTENTS_KEY not in fields:
         return saved
-    digest = fields.pop(CONTENTS)
+    digest = fields.pop(CONTENTS_KEY)
     if digest == fingerprint.legacy_digest():
         return {**saved, "fields": {**fields, **fingerprint.digests}}
     # The data has changed: keep the old digest so that `check_identity` reports it.
@@ -218,8 +218,8 @@ def check_identity(
         "resume with the original scheme",
         current.get("way_out", "choose another output directory"),
     ]
-    if all(CONTENTS in name and name in after for name in changed):
-        # The digest of a single file is named `<CONTENTS> of <file>`.
+    if all(CONTENTS_KEY in name and name in after for name in changed):
+        # The digest of a single file is named `<CONTENTS_KEY> of <file>`.
         _, _, file = changed[0].partition(" of ")
         source = f"`{file}`" if file and len(changed) == 1 else "the data"
         title = f"{source} has changed since this run began:"

@@ -18,7 +18,7 @@ from diamond.runtime.data.dataset import (
     Batch,
     Dataset,
     Fingerprint,
-    with_batch_size,
+    make_batch_shapes,
 )
 from diamond.runtime.data.sampling import (
     Integers,
@@ -92,7 +92,7 @@ class ArrayDataset:
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a batch."""
-        return with_batch_size(self._read(self.train_rows[:1]), self.batch_size)
+        return make_batch_shapes(self._read(self.train_rows[:1]), self.batch_size)
 
     def _read(self, rows: Integers) -> Batch:
         return {key: cast_to_32_bits(array[rows]) for key, array in self.arrays.items()}

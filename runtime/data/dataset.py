@@ -30,7 +30,7 @@ MAX_LISTED_CLASSES = 20
 # Batch key of the optional per-example weights, whose mean over the training set is 1.
 EXAMPLE_WEIGHT = "w"
 # Checkpoint key of the digest of all data, and key prefix of per-file digests.
-CONTENTS = "data contents"
+CONTENTS_KEY = "data contents"
 
 
 def no_log(text: str) -> None:
@@ -72,7 +72,7 @@ def select_rows(batch: Batch, rows: slice | Integers) -> Batch:
     return {name: np.take(array, rows, axis=0) for name, array in batch.items()}
 
 
-def with_batch_size(
+def make_batch_shapes(
     arrays: Mapping[str, NDArray[np.generic] | jax.ShapeDtypeStruct], batch_size: int
 ) -> dict[str, jax.ShapeDtypeStruct]:
     """Returns the shapes and dtypes of `arrays` if they had `batch_size` examples."""

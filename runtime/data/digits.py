@@ -12,7 +12,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary.data import Digits
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.dataset import CONTENTS, Fingerprint
+from diamond.runtime.data.dataset import CONTENTS_KEY, Fingerprint
 from diamond.runtime.data.sampling import split_held_out
 
 NUM_CLASSES = 10
@@ -53,7 +53,7 @@ def open_digits(config: Digits, seed: int) -> ArrayDataset:
         config.batch,
         seed,
         NUM_CLASSES,
-        Fingerprint({CONTENTS: digest}),
+        Fingerprint({CONTENTS_KEY: digest}),
     )
 
 

@@ -28,7 +28,7 @@ from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
-    CONTENTS,
+    CONTENTS_KEY,
     Batch,
     Fingerprint,
     LogFn,
@@ -125,7 +125,7 @@ def open_images(
     lazy_files = {}
     if isinstance(pixels, BlockRows):
         # Pixels that stay on disk are checksummed block by block, as they are read.
-        lazy_files[CONTENTS] = pixels.file
+        lazy_files[CONTENTS_KEY] = pixels.file
     else:
         digest.update(pixels.data)
     return ImageDataset(
@@ -136,7 +136,7 @@ def open_images(
         seed,
         len(class_names),
         Fingerprint(
-            {CONTENTS: digest.hexdigest()},
+            {CONTENTS_KEY: digest.hexdigest()},
             files=lazy_files,
             preprocessing={"classes": class_names.tolist()},
         ),

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from diamond.dsl.legality.data import find_path_problem
 from diamond.runtime import files
-from diamond.runtime.data.dataset import CONTENTS
+from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.failures import DataError, as_data_error
 
 # Subdirectory of `root` for decoded images, tokenized text and converted tables.
@@ -118,7 +118,7 @@ def make_digest_key(path: Path, root: Path) -> str:
         >>> make_digest_key(Path("study/data/x.npy"), Path("study"))
         'data contents of data/x.npy'
     """
-    return f"{CONTENTS} of {path.relative_to(root).as_posix()}"
+    return f"{CONTENTS_KEY} of {path.relative_to(root).as_posix()}"
 
 
 def compute_legacy_digest(paths: Sequence[Path], root: Path) -> str:

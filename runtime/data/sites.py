@@ -21,7 +21,7 @@ from diamond.runtime.data.dataset import (
     Dataset,
     Fingerprint,
     concat_batches,
-    with_batch_size,
+    make_batch_shapes,
 )
 from diamond.runtime.data.sampling import Integers
 
@@ -107,7 +107,7 @@ class SiteDataset:
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a global batch."""
         site_shapes = next(iter(self.datasets.values())).example_shapes()
-        return with_batch_size(site_shapes, len(site_shapes["x"]) * len(self.counts))
+        return make_batch_shapes(site_shapes, len(site_shapes["x"]) * len(self.counts))
 
 
 def read_classes(data: ArrayDataset) -> Integers | None:

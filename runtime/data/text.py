@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
-    CONTENTS,
+    CONTENTS_KEY,
     Batch,
     Fingerprint,
     LogFn,
@@ -154,7 +154,7 @@ def open_text(
         preprocessing = {"tokenizer": corpus.tokenizer_json, "separator": separator}
     unit = "bytes" if config.tokenizer is None else "tokens"
     train_text, held_out_text = _split_text(text, context, config.held_out, unit)
-    digests = {CONTENTS: digest.hexdigest()}
+    digests = {CONTENTS_KEY: digest.hexdigest()}
     return TextDataset(
         train_text,
         held_out_text,

@@ -18,7 +18,7 @@ from numpy.typing import ArrayLike
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
-    CONTENTS,
+    CONTENTS_KEY,
     Batch,
     Dataset,
     Fingerprint,
@@ -199,7 +199,7 @@ def _make_fingerprint(arrays: Batch, settings: Mapping[str, object]) -> Fingerpr
     for _, array in sorted(arrays.items()):
         digest.update(np.ascontiguousarray(array).data)
     fields = {name: str(value) for name, value in settings.items()}
-    return Fingerprint({CONTENTS: digest.hexdigest(), **fields})
+    return Fingerprint({CONTENTS_KEY: digest.hexdigest(), **fields})
 
 
 def infer_batch_shapes(batch: Arrays) -> dict[str, jax.ShapeDtypeStruct]:

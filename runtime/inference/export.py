@@ -19,7 +19,7 @@ from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
 from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.weights.hugging_face import (
-    parse_without_code,
+    parse_json_without_code,
     write_adapter,
     write_hugging_face,
 )
@@ -138,7 +138,7 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
     files |= pretrained_files
     if TOKENIZER_CONFIG in files:
         # Do not pass on settings that would make `transformers` load remote code.
-        settings = parse_without_code(files[TOKENIZER_CONFIG])
+        settings = parse_json_without_code(files[TOKENIZER_CONFIG])
         text = json.dumps(settings, indent=2, ensure_ascii=False) + "\n"
         files[TOKENIZER_CONFIG] = text.encode()
     return files

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 import jax
 
 from diamond.compiler.islands.island import Island, uses_outermost_axis
-from diamond.compiler.islands.server import build_worker
+from diamond.compiler.islands.server import build_gradient_island
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.runtime.islands.check import find_group_problem
 from diamond.runtime.islands.coordination import Coordinator, LogEventFn
@@ -80,7 +80,9 @@ def compile_member(
     shapes = session.data.example_shapes()
     with wrap_value_errors():
         if job.has_server:
-            return ServerMember(job, build_worker(scheme, task, shapes, devices)).run
+            return ServerMember(
+                job, build_gradient_island(scheme, task, shapes, devices)
+            ).run
         island = Island(scheme, task, session.plan, shapes, devices)
         # Also prepare for the loss of one member. Smaller groups compile on demand.
         groups = [island.full_group]

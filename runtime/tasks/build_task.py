@@ -24,7 +24,7 @@ from diamond.compiler.step.task import (
     TokenGroups,
     split_aux,
 )
-from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
+from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
@@ -190,7 +190,7 @@ def _build_with_scheme_loss(
     )
     # A user-defined loss gets this wrapper later, once its return type is known.
     if isinstance(train.loss, CrossEntropy) and train.loss.is_weighted:
-        return divide_by_weight(task)
+        return with_weighted_loss(task)
     return task
 
 

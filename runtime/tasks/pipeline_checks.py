@@ -30,7 +30,7 @@ from diamond.dsl.legality.parallelism.pipeline_module import (
     report_unsupported_loss,
 )
 from diamond.dsl.vocabulary.scheme import Axis
-from diamond.runtime.data.dataset import with_batch_size
+from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.tasks.loss_probe import UnsupportedLossError, find_model_call
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.tracing import trace_init
@@ -171,7 +171,7 @@ def check_stages(
         ValueError: If the loss is weighted or returns auxiliary values.
     """
     batch_size = min(NUM_EXAMPLES, *(x.shape[0] for x in shapes.values()))
-    batch = with_batch_size(shapes, batch_size)
+    batch = make_batch_shapes(shapes, batch_size)
     params = task.abstract_params()
     # Trace the unsplit loss first, so that its errors are not blamed on the pipeline.
     output = jax.eval_shape(task.loss, params, batch)

@@ -24,9 +24,9 @@ from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.global_batch import trace_gather_usage
 from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task, split_aux
-from diamond.compiler.step.weighted_loss import WEIGHT, divide_by_weight
+from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.data.dataset import with_batch_size
+from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.tasks.losses import map_over_examples
 
 NUM_EXAMPLES = 4  # per test batch
@@ -190,7 +190,7 @@ def _with_weighted_loss(task: Task) -> Task:
         metrics["loss"] /= metrics.pop(WEIGHT) or 1.0
         return metrics
 
-    return divide_by_weight(task)._replace(measure=measure, report=report)
+    return with_weighted_loss(task)._replace(measure=measure, report=report)
 
 
 def _reject_learned_weights(
@@ -224,7 +224,7 @@ def _is_mean_over_examples(
         )
         return task.loss(random_params, batch), task.measure(random_params, batch)
 
-    shapes = with_batch_size(shapes, NUM_EXAMPLES)
+    shapes = make_batch_shapes(shapes, NUM_EXAMPLES)
     rng = np.random.default_rng(0)
     noise = rng.uniform(-0.5, 0.5, NOISE_SIZE).astype(np.float32)
     try:

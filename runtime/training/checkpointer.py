@@ -101,7 +101,7 @@ class Checkpointer:
         """Returns the last saved state for a rollback, or the initial state if none."""
         if self.latest_step is None:
             return self._init_state()
-        return self.store.restore(self.latest_step, self._abstract)
+        return self.store.restore(self.latest_step, self._abstract_state)
 
     def save(self, state: Any) -> None:
         """Saves `state`, unless its step is already the latest checkpoint.
@@ -132,16 +132,21 @@ class Checkpointer:
     def _init_state(self) -> Any:
         """Returns the initial state, and records its shapes and non-finite leaves."""
         state = self._engine.init(jax.random.key(self._schedule.seed))
-        self._abstract = abstract_state(state)
+        self._abstract_state = abstract_state(state)
         self._finite_check = FiniteCheck(state)
         return state
 
     def _resume(self, step: int) -> tuple[Any, list[str]]:
         """Checks and restores `step`. Returns the same as `restore_or_init`."""
         meta, schedule = self._meta, self._schedule
-        saved = identity.migrate_digests(self.store.metadata(step), self._fingerprint)
+        saved_meta = identity.migrate_digests(
+            self.store.metadata(step), self._fingerprint
+        )
         changes = identity.check_identity(
-            saved, meta, may_resize=schedule.may_resize, may_change=schedule.may_change
+            saved_meta,
+            meta,
+            may_resize=schedule.may_resize,
+            may_change=schedule.may_change,
         )
         if changes:
             self._progress.note("\n  ".join(["the scheme has changed:", *changes]))
@@ -150,15 +155,15 @@ class Checkpointer:
                 f"{self.store.directory.parent} is at step {step},"
                 f" beyond the {schedule.total_steps} steps of the scheme"
             )
-        identity.note_changes(saved, meta, self._progress.note)
-        self.skipped = SkippedBatches.from_meta(saved)
+        identity.note_changes(saved_meta, meta, self._progress.note)
+        self.skipped = SkippedBatches.from_meta(saved_meta)
         with self._progress.show_activity("initializing"):
             if changes:
                 state = self._restore_changed(step)
             else:
-                state = self._restore_onto_mesh(step, saved)
+                state = self._restore_onto_mesh(step, saved_meta)
         note = f"resuming from the checkpoint of step {step}"
-        if resized_axis := identity.find_resized_axis(saved, meta):
+        if resized_axis := identity.find_resized_axis(saved_meta, meta):
             note += f", with a different number of replicas over {resized_axis}"
         if step == schedule.total_steps:
             note += "; nothing is left to train"
@@ -170,28 +175,32 @@ class Checkpointer:
             )
         return state, changes
 
-    def _restore_onto_mesh(self, step: int, saved: identity.Meta) -> Any:
+    def _restore_onto_mesh(self, step: int, saved_meta: identity.Meta) -> Any:
         """Restores a state whose replica count or sharding may differ from ours."""
         engine, store = self._engine, self.store
         # Even a resumed run is initialized, to get the shardings to restore to.
         abstract = abstract_state(self._init_state())
-        if resized_axis := identity.find_resized_axis(saved, self._meta):
+        if resized_axis := identity.find_resized_axis(saved_meta, self._meta):
             return store.restore_resized(step, abstract, resized_axis)
-        if isinstance(engine, Program) and identity.is_resharded(saved, self._meta):
-            old_plan = _rebuild_saved_plan(engine, saved)
+        if isinstance(engine, Program) and identity.is_resharded(
+            saved_meta, self._meta
+        ):
+            old_plan = _rebuild_saved_plan(engine, saved_meta)
             return store.restore_resharded(step, abstract, old_plan, engine.plan)
         return store.restore(step, abstract)
 
     def _restore_changed(self, step: int) -> Any:
         """Restores a state saved with other settings, resetting what no longer fits."""
-        # Keep no more of the initial state: two full ones may not fit in device memory.
-        initial = {
+        initial_state = self._init_state()
+        abstract = abstract_state(initial_state)
+        fallbacks = {
             name: leaf
-            for name, leaf in name_leaves(self._init_state()).items()
+            for name, leaf in name_leaves(initial_state).items()
             if name.startswith(RESETTABLE_PREFIXES)
         }
-        state, prefixes = self.store.restore_changed(step, self._abstract, initial)
-        return _restart_exchanges(self._engine, state, prefixes)
+        del initial_state  # Two full states may not fit in device memory.
+        state, reset_paths = self.store.restore_changed(step, abstract, fallbacks)
+        return _reset_exchanges(self._engine, state, reset_paths)
 
     def _find_non_finite(self, state: Any) -> str | None:
         """Returns the name of an array that is non-finite on any rank, or None."""
@@ -199,18 +208,18 @@ class Checkpointer:
         return next((name.removeprefix("params/") for name in names if name), None)
 
 
-def _restart_exchanges(engine: Engine, state: Any, prefixes: set[str]) -> Any:
-    """Reinitializes reset exchanges and the parameter average from restored params.
+def _reset_exchanges(engine: Engine, state: Any, reset_paths: set[str]) -> Any:
+    """Resets exchanges and the parameter average to start from the restored params.
 
     An exchange synchronizes the replicas along one mesh axis, and may be stateful.
-    `restore_changed` fills the subtrees in `prefixes` with values derived from the
+    `restore_changed` fills the subtrees in `reset_paths` with values derived from the
     initial parameters, which would pull the model back towards its initialization.
 
     Raises:
         SetupError: If the engine is not compiled, or an affected axis lets its replicas
             diverge, so that there are no common parameters to start from.
     """
-    if not prefixes:
+    if not reset_paths:
         return state
     if not isinstance(engine, Program):
         raise SetupError(
@@ -220,7 +229,7 @@ def _restart_exchanges(engine: Engine, state: Any, prefixes: set[str]) -> Any:
     exchanges = [
         bound
         for bound in bind_exchanges(engine.plan)
-        if f"rules/{bound.rule_key}" in prefixes
+        if f"rules/{bound.rule_key}" in reset_paths
     ]
     for bound in exchanges:
         if engine.plan.axis(bound.wire.axis).is_loose:
@@ -233,14 +242,14 @@ def _restart_exchanges(engine: Engine, state: Any, prefixes: set[str]) -> Any:
     arrays = engine.executables.start_agreements(state.arrays, names)
     average = state.average
     averager = engine.executables.average
-    if averager is not None and any(p.startswith("average/") for p in prefixes):
+    if averager is not None and any(p.startswith("average/") for p in reset_paths):
         average = averager.init(arrays.params)
     return State(state.step, *arrays, average)
 
 
-def _rebuild_saved_plan(program: Program, saved: identity.Meta) -> Plan:
+def _rebuild_saved_plan(program: Program, saved_meta: identity.Meta) -> Plan:
     """Plans the current model on the checkpoint's mesh, to recover its sharding."""
-    saved_scheme, _ = load_text(str(saved.get("scheme")))
+    saved_scheme, _ = load_text(str(saved_meta.get("scheme")))
     scheme = replace(
         program.scheme,
         mesh=saved_scheme.mesh,

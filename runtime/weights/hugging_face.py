@@ -64,14 +64,18 @@ def _check_settings(
 ) -> None:
     """Raises `ValueError` if `model` and `source` differ on any setting."""
     stored = replace(model, **settings)
-    for name, actual, expected in find_differences(model, stored, settings):
+    if differences := list(find_differences(model, stored, settings)):
+        name, actual, expected = differences[0]
         raise ValueError(
             f"`{name}` of the model is {actual}, but {expected} in {source}{hint}"
         )
 
 
 def write_hugging_face(
-    model: Transformer, tensors: Tensors, directory: Path, original: bytes | None = None
+    model: Transformer,
+    tensors: Tensors,
+    directory: Path,
+    base_json: bytes | None = None,
 ) -> None:
     """Writes `model.safetensors` and `config.json` for `transformers` to load.
 
@@ -79,20 +83,20 @@ def write_hugging_face(
         model: Architecture of the model.
         tensors: Parameters by Diamond name.
         directory: Output directory, created if necessary.
-        original: For a fine-tuned model, the base model's `config.json`, whose other
+        base_json: For a fine-tuned model, the base model's `config.json`, whose other
             settings are preserved.
 
     Raises:
-        ValueError: If `transformers` has no matching architecture, or `original`
+        ValueError: If `transformers` has no matching architecture, or `base_json`
             describes a different model.
     """
     model = replace(model, vocabulary=len(tensors["embed"]))
     config = build_config(model)
-    if original is None:
+    if base_json is None:
         # Without explicit nulls, these would default to the IDs of Llama or GPT-2.
         config |= {"bos_token_id": None, "eos_token_id": None}
     else:
-        base_config = parse_without_code(original)
+        base_config = parse_json_without_code(base_json)
         source = "the original `config.json`"
         _check_settings(model, parse_settings(base_config, source), source)
         # The base model may lack a head.
@@ -104,18 +108,21 @@ def write_hugging_face(
     for mapping in map_params(model):
         hf_tensors |= mapping.to_hf(tensors[mapping.name])
     # Older versions of `transformers` recognize only the key `torch_dtype`.
-    dtype_key = "torch_dtype" if "torch_dtype" in config else "dtype"
-    config[dtype_key] = str(tensors["embed"].dtype)
+    dtype_keys = config.keys() & {"dtype", "torch_dtype"}
+    for key in dtype_keys or ["dtype"]:
+        config[key] = str(tensors["embed"].dtype)
     directory.mkdir(parents=True, exist_ok=True)
     write_tensors(directory / SINGLE_FILE, hf_tensors, {"format": "pt"})
     (directory / CONFIG).write_text(json.dumps(config, indent=2) + "\n")
 
 
-def parse_without_code(data: bytes) -> dict[str, Any]:
+def parse_json_without_code(data: bytes) -> dict[str, Any]:
     """Parses a JSON config, dropping settings that could load remote code.
 
     Example:
-        >>> parse_without_code(b'{"eos_token": "<eos>", "auto_map": {"x": "a/b--c.D"}}')
+        >>> parse_json_without_code(
+        ...     b'{"eos_token": "<eos>", "auto_map": {"x": "a/b--c.D"}}'
+        ... )
         {'eos_token': '<eos>'}
     """
     settings = parse_json(data)

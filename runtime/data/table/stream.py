@@ -22,8 +22,8 @@ from diamond.runtime.data.dataset import (
     ALL_ROWS,
     Batch,
     concat_batches,
+    make_batch_shapes,
     select_rows,
-    with_batch_size,
 )
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteCounts
@@ -124,7 +124,9 @@ class StreamedTable:
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a batch, without reading a block."""
-        return with_batch_size(self._reader.make_empty_batch(), self._order.batch_size)
+        return make_batch_shapes(
+            self._reader.make_empty_batch(), self._order.batch_size
+        )
 
 
 def _choose_held_out_blocks(held_out_counts: Integers) -> list[int]:

@@ -96,14 +96,14 @@ class RoundMember:
             self._train_round(instruction)
             message = self._receive()
 
-    def _restore(self, step: int, clock: int) -> None:
-        """Replaces the state with the checkpoint of `step`."""
+    def _restore(self, num_batches: int, num_updates: int) -> None:
+        """Replaces the state with the checkpoint after `num_batches` global batches."""
         del self._state  # free device memory before loading
         shapes = self._island.program.abstract_state
-        state = self._job.store.restore_resized(step, shapes, self._axis.name)
+        state = self._job.store.restore_resized(num_batches, shapes, self._axis.name)
         # A checkpoint counts global batches, but a live state counts optimizer steps.
         # The two differ if members were missing.
-        self._state = state._replace(step=np.array(clock, np.int32))
+        self._state = state._replace(step=np.array(num_updates, np.int32))
 
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""

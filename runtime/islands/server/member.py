@@ -25,7 +25,7 @@ class ServerMember:
 
     Args:
         job: The training session. Its first batch shard is used for warm-up.
-        island: The gradient-only program from `build_worker`.
+        island: The gradient-only program from `build_gradient_island`.
     """
 
     def __init__(self, job: Job, island: Island) -> None:

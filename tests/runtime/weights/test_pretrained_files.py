@@ -106,6 +106,13 @@ def test_files_of_a_run_are_not_trusted(root, tmp_path) -> None:
             export_changed(root, tmp_path, **{"config.json": config})
 
 
+def test_both_spellings_of_the_dtype_are_updated(root, tmp_path) -> None:
+    config = json.dumps({**read(root, "config.json"), "dtype": "bfloat16"})
+    export_changed(root, tmp_path, **{"config.json": encode(config)})
+    exported = read(tmp_path / "ours", "config.json")
+    assert exported["dtype"] == exported["torch_dtype"] == "float32"
+
+
 def test_a_longer_context_than_before(root, tmp_path) -> None:
     config = json.dumps({**read(root, "config.json"), "max_position_embeddings": 4})
     export_changed(root, tmp_path, **{"config.json": encode(config)})
