@@ -35,7 +35,7 @@ MEMBERS = 8
 SHAPES = ((4096, 4096),) * 3
 ELEMENTS = sum(rows * columns for rows, columns in SHAPES)
 PAIRS = 9
-OPERATIONS = ("sum", "max", "gather", "swap", "send")
+OPERATIONS = ("sum", "max", "all_gather", "all_to_all", "permute")
 # Where one term says less than all of it, or not what is timed.
 VARIANTS: dict[type, tuple[Any, ...]] = {
     words.Cast: tuple(
