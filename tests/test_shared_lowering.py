@@ -10,6 +10,10 @@ from diamond.compiler.plan.plan import list_step_variants
 from diamond.dsl.load import load_text
 from tests.helpers import compiled
 
+pytestmark = pytest.mark.skipif(
+    not compiled.SHARES_EQUATIONS, reason=f"nothing is shared on jax {jax.__version__}"
+)
+
 SCHEME = """\
 model transformer { layers = 1; width = 8; heads = 2; context = 4 }
 data text { batch = 4 }
@@ -19,9 +23,6 @@ parallelism { tensor over chip }
 """
 
 
-@pytest.mark.skipif(
-    not compiled.SHARES_EQUATIONS, reason=f"nothing is shared on jax {jax.__version__}"
-)
 def test_a_step_lowers_to_the_same_text_as_without_sharing(monkeypatch):
     program = diamond.compile(load_text(SCHEME)[0])
     [due] = list_step_variants(program.plan)
@@ -36,9 +37,6 @@ def test_a_step_lowers_to_the_same_text_as_without_sharing(monkeypatch):
     assert lower_step() == shared
 
 
-@pytest.mark.skipif(
-    not compiled.SHARES_EQUATIONS, reason=f"nothing is shared on jax {jax.__version__}"
-)
 def test_a_partly_manual_mesh_keeps_its_sharding_constraints(monkeypatch):
     mesh = make_mesh((2, 2), ("site", "chip"), jax.devices()[:4])
     specs = {"in_specs": jax.P(), "out_specs": jax.P()}

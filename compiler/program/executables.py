@@ -131,7 +131,7 @@ class Executables:
         """Traces a step on abstract arguments, without lowering it."""
         step = self._lowering.make_step(due)
         out_specs = self._context.specs.state, None
-        jitted = self._context.jit(step, due, out_specs, donate_argnums=0)
+        jitted = self._context.jit_step(step, due, out_specs, donate_argnums=0)
         return jitted.trace(self._single_mesh_arrays, self.batch)
 
     @property

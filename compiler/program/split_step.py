@@ -114,7 +114,7 @@ class SplitStep(NamedTuple):
         specs = self._make_partial_specs(preceding)
         run = context.shard_step(body, self._state_specs, specs)
         # The state is not donated, because the update part reads it too.
-        return context.jit(run, due, (specs, context.specs.metrics))
+        return context.jit_step(run, due, (specs, context.specs.metrics))
 
     def make_update_part(self, due: DueExchanges) -> Wrapped:
         """Builds `(arrays, PartialStep, means) -> (arrays, contributions)`.
@@ -157,7 +157,7 @@ class SplitStep(NamedTuple):
         in_specs = (self._state_specs, self._make_partial_specs(preceding), mean_specs)
         out_specs = (self._state_specs, dict.fromkeys(sent, self.device_spec))
         run = context.shard_map(body, in_specs, out_specs)
-        return context.jit(run, due, out_specs, donate_argnums=0)
+        return context.jit_step(run, due, out_specs, donate_argnums=0)
 
     def make_mean_part(self, name: str, pattern: int) -> Wrapped:
         """Builds `(contribution, mixer state, token) -> (mean, mixer state, token)`.
@@ -182,7 +182,7 @@ class SplitStep(NamedTuple):
         in_specs = (self.device_spec, spec, self.device_spec)
         out_specs = (mean_spec, spec, self.device_spec)
         run = self.context.shard_map(body, in_specs, out_specs)
-        return self.context.jit(run, frozenset([(name, pattern)]), out_specs)
+        return self.context.jit_step(run, frozenset([(name, pattern)]), out_specs)
 
     def must_run_unsplit(self, due: DueExchanges) -> bool:
         """Whether this step must run unsplit, with all state on the compute mesh.

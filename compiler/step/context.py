@@ -98,7 +98,7 @@ class StepContext(NamedTuple):
 
         return step
 
-    def jit(
+    def jit_step(
         self, step: Callable[..., Any], due: DueExchanges, out_specs: Any, **kwargs: Any
     ) -> jax.stages.Wrapped:
         """Applies `jax.jit` to a step, or a part of one, that runs `due` exchanges."""
