@@ -27,6 +27,7 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import pass_warnings
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
@@ -176,7 +177,12 @@ def open_data(scheme: Scheme, root: str | Path = ".") -> Dataset:
     """
     if scheme.data is None:
         raise ValueError(f"scheme `{scheme.name}` has no `data` block")
-    return open_scheme_data(scheme, to_local_path(root))
+    doubts: list[str] = []
+    log = pass_warnings(doubts.append)
+    data = open_scheme_data(scheme, to_local_path(root), log=log)
+    for doubt in doubts:
+        warnings.warn(doubt.removeprefix("warning: "), stacklevel=2)
+    return data
 
 
 def run(
@@ -264,6 +270,7 @@ def run(
         user_parts=UserParts(model, loss, optimizer),
         user_data=data,
         note=reporter.note,
+        run_dir=out,
     )
     try:
         return run_session(session, out, reporter, may_change=change, log=log)

@@ -24,7 +24,7 @@ from diamond.runtime.untrusted_json import check_type, parse_json
 
 NAME = "MANIFEST.json"
 STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
-# Format 2 adds `reading` to a table's `inputs.json`, whose names are then as written.
+# Format 2 adds `reading` to a table's `inputs.json`. See also `data/format_1.py`.
 FORMAT_VERSION = 2
 MAX_BYTES = 64 * 2**20
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"

@@ -13,7 +13,7 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
-from diamond.runtime.cli.output import print_json
+from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
 
@@ -71,13 +71,15 @@ def explain(
 
     # Import JAX only after the scheme has loaded, so that errors appear immediately.
     with freeze_imports():
+        from diamond.runtime.data.dataset import pass_warnings
         from diamond.runtime.data.open_scheme import open_present_sites
         from diamond.runtime.training.session import open_session, wrap_value_errors
 
     certify = certify or num_devices is not None
+    warn = pass_warnings(print_note)
     with wrap_value_errors():
         # In federated training, this machine may have the files of only some sites.
-        local_data = open_present_sites(scheme, Path(file).parent)
+        local_data = open_present_sites(scheme, Path(file).parent, warn)
     session = open_session(
         scheme,
         Path(file).parent,
@@ -85,6 +87,7 @@ def explain(
         num_devices=num_devices,
         force_virtual=num_devices is not None,
         user_data=local_data,
+        note=warn,
     )
     # The plan is built on first access and can still reject the scheme, so its errors
     # need source locations too.

@@ -63,7 +63,7 @@ def member(
             num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
             devices = prepare_devices(num_devices, precision=scheme.train.precision)
             # The scheme arrives as text. `file` only anchors its relative data paths.
-            session = open_session(scheme, Path(file).parent, engine=None)
+            session = open_session(scheme, Path(file).parent, engine=None, run_dir=out)
             job = Job(session, RunDirectory(out))
             train = compile_member(job, devices)
             train(job, WatchdogLink(link, patience) if patience else link)

@@ -71,7 +71,7 @@ def replay(run: Path, engine: str) -> None:
     if engine == "reference":
         num_devices = 1
     devices = prepare_devices(num_devices, precision=precision)
-    session = open_session(scheme, Path(events[0]["root"]), engine=None)
+    session = open_session(scheme, Path(events[0]["root"]), engine=None, run_dir=run)
     job = Job(session, RunDirectory(run))
     job.find_start()  # Raises if the data has changed since the run.
     event_counts = Counter(e["event"] for e in events)

@@ -120,6 +120,7 @@ def run(
             peers=peers,
             overlap=overlap,
             note=heartbeat.note,
+            run_dir=run_dir,
         )
         log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
         # Byte budgets can span runs, so usage is logged beside the policy file.

@@ -12,7 +12,7 @@ import re
 import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import psutil
@@ -53,16 +53,9 @@ READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError)
 Bytes = NDArray[np.uint8]
 
 
-class Document(NamedTuple):
-    """The text of a file, and whether a UTF-8 byte order mark was removed from it."""
-
-    text: Bytes
-    had_mark: bool = False
-
-
 def read_documents(
     paths: Sequence[Path], *, needs_utf8: bool, log: LogFn
-) -> list[Document]:
+) -> list[Bytes]:
     """Reads text files.
 
     Args:
@@ -97,7 +90,7 @@ def read_documents(
                 )
             problems.append(problem)
         start = len(codecs.BOM_UTF8) if data.startswith(codecs.BOM_UTF8) else 0
-        documents.append(Document(np.frombuffer(data, np.uint8)[start:], start > 0))
+        documents.append(np.frombuffer(data, np.uint8)[start:])
     if problems:
         count = format_count(len(problems), "file")
         log(f"{problems[0]}; training on the raw bytes of {count} of this kind")

@@ -39,6 +39,11 @@ def no_log(text: str) -> None:
     """Discards a message. This is the default `LogFn`."""
 
 
+def pass_warnings(log: LogFn) -> LogFn:
+    """Returns a `LogFn` that hands only warnings to `log`."""
+    return lambda text: log(text) if text.startswith("warning: ") else None
+
+
 def merge_dicts(dicts: Iterable[Mapping[str, T]]) -> dict[str, T]:
     """Returns the union of mappings, e.g. of the files of several fingerprints."""
     return {key: value for mapping in dicts for key, value in mapping.items()}

@@ -9,6 +9,7 @@ from pathlib import Path
 from PIL import Image
 
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.runtime.data import format_1
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import find_files, is_hidden
 from diamond.runtime.failures import DataError
@@ -46,7 +47,12 @@ def list_images(root: Path, name: str, log: LogFn) -> tuple[list[Path], list[str
     parts = [path.relative_to(directory).parts for path in paths]
     classes = [part[0] for part in parts]
     names = sorted(set(classes))
-    _refuse_splits(name, names, is_nested=all(len(part) > 2 for part in parts))
+    try:
+        _refuse_splits(name, names, is_nested=all(len(part) > 2 for part in parts))
+    except DataError:
+        if not format_1.is_active():
+            raise
+        format_1.warn(log, f"the splits in `{name}` count as classes")
     if len(names) == 1:
         log(
             f"all images of `{name}` have one class, `{names[0]}`: each of its "
@@ -97,11 +103,8 @@ def select_images(
     # later instead of being silently skipped.
     formats = Image.registered_extensions()
     suffixes = {ext for ext, name in formats.items() if name not in UNREADABLE_FORMATS}
-    visible = [
-        path
-        for path in paths
-        if not any(map(is_hidden, path.relative_to(directory).parts))
-    ]
+    hides = format_1.is_hidden if format_1.is_active() else is_hidden
+    visible = [p for p in paths if not any(map(hides, p.relative_to(directory).parts))]
     if skipped := [path for path in visible if path.suffix.lower() not in suffixes]:
         log(
             f"skipping {format_count(len(skipped), 'file')} without an image "

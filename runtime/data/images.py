@@ -23,6 +23,7 @@ from PIL import Image
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.vocabulary.data import Augmentation, Flip, Images
 from diamond.runtime import files
+from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import (
@@ -129,6 +130,7 @@ def open_images(
     height, width = config.size
     dtype = _probe_images(paths, (height, width), log)
     pixels = _decode_cached(paths, (height, width), dtype, root, log)
+    marker = format_1.MARKER if format_1.is_active() else {}
     file_names = [path.name for path in paths]
     digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
     lazy_files = {}
@@ -147,7 +149,7 @@ def open_images(
         Fingerprint(
             {CONTENTS_KEY: digest.hexdigest()},
             files=lazy_files,
-            preprocessing={"classes": class_names.tolist()},
+            preprocessing={"classes": class_names.tolist(), **marker},
         ),
         augment=config.augment,
     )
@@ -180,11 +182,14 @@ def _probe_images(
     """Inspects a sample, notes upscaling, and returns the cache's dtype."""
     new_height, new_width = size
     has_deep, notices = False, []
-    for path in paths[:: len(paths) // MAX_PROBES + 1]:
+    sample, is_format_1 = paths[:: len(paths) // MAX_PROBES + 1], format_1.is_active()
+    if is_format_1:
+        format_1.warn_of_pixels(sample, log)
+    for path in sample:
         try:
             with Image.open(path) as image:
                 width, height = image.size
-                has_deep |= find_white(image, path) != MAX_8_BITS
+                has_deep |= not is_format_1 and find_white(image, path) != MAX_8_BITS
         except READ_ERRORS:
             continue  # reported when the image is decoded
         if height < new_height or width < new_width:
@@ -208,7 +213,8 @@ def _decode_cached(
     """Decodes uncached images and returns all as `[images, height, width, 3]`."""
     # Touching any image changes the key, so a stale cache file is never reused.
     file_versions = [(str(path), *stat_file(path)) for path in paths]
-    key = make_cache_key(repr((DECODER_VERSION, size, file_versions)).encode())
+    version = 1 if format_1.is_active() else DECODER_VERSION
+    key = make_cache_key(repr((version, size, file_versions)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
     with as_data_error(f"{path} cannot be written"):
         make_cache_dir(root)
@@ -247,10 +253,11 @@ def _append_missing_images(
     file.seek(header_bytes + num_written * image_bytes)
     if num_written < len(paths):
         log(f"decoding {len(paths) - num_written:,} images (first run only)")
+    decode = format_1.decode_image if format_1.is_active() else decode_image
     with ThreadPoolExecutor() as pool:
         for start in range(num_written, len(paths), DECODE_BATCH_SIZE):
             batch = paths[start : start + DECODE_BATCH_SIZE]
-            for pixels in pool.map(lambda path: decode_image(path, size), batch):
+            for pixels in pool.map(lambda path: decode(path, size), batch):
                 file.write(cast_pixels(pixels, dtype).tobytes())
 
 

@@ -121,7 +121,9 @@ def open_scheme_data(
     return _partition_table(table, config.partition, num_sites, seed, log)
 
 
-def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
+def open_present_sites(
+    scheme: Scheme, root: Path, log: LogFn = no_log
+) -> SiteDataset | None:
     """Opens data for `diamondc explain` on a machine that lacks some sites' files.
 
     Returns:
@@ -152,7 +154,7 @@ def open_present_sites(scheme: Scheme, root: Path) -> SiteDataset | None:
     absent = tuple(site for site in sites if site not in present)
     if not present or not absent:
         return None
-    datasets = _open_sites(scheme, present, root, no_log, gather_locally)
+    datasets = _open_sites(scheme, present, root, log, gather_locally)
     substitute = datasets[present[0]]
     datasets = {site: datasets.get(site, substitute) for site in sites}
     data = _combine_sites(datasets, _summarize_sites(datasets, len(sites)))

@@ -21,7 +21,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Text
-from diamond.runtime.data.corpus import Bytes, Document, read_documents
+from diamond.runtime.data import format_1
+from diamond.runtime.data.corpus import Bytes, read_documents
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     CONTENTS_KEY,
@@ -125,22 +126,22 @@ def open_text(
         >>> batch["x"].shape, (batch["x"][:, 1:] == batch["y"][:, :-1]).all().item()
         ((2, 16), True)
     """
-    checksums = {}
+    checksums, marker = {}, {}
     if config.files is None:
-        documents = [Document(read_standard_library())]
+        texts = [read_standard_library()]
     else:
-        paths = find_files(root, config.files, skips_hidden=True)
-        needs_utf8 = config.tokenizer is not None
-        documents = read_documents(paths, needs_utf8=needs_utf8, log=log)
+        if format_1.is_active():
+            paths, texts = format_1.read_corpus(root, config.files, log)
+            marker = format_1.MARKER
+        else:
+            paths = find_files(root, config.files, skips_hidden=True)
+            needs_utf8 = config.tokenizer is not None
+            texts = read_documents(paths, needs_utf8=needs_utf8, log=log)
         checksums = {
-            make_digest_key(path, root): f"{zlib.crc32(document.text.data):08x}"
-            for path, document in zip(paths, documents, strict=True)
+            make_digest_key(path, root): f"{zlib.crc32(text.data):08x}"
+            for path, text in zip(paths, texts, strict=True)
         }
-    texts = [document.text for document in documents]
     corpus = _encode(texts, config, root, log)
-    legacy_digest = None
-    if any(document.had_mark for document in documents):
-        legacy_digest = functools.partial(_digest_with_marks, paths, config, root)
     unit = "bytes" if config.tokenizer is None else "tokens"
     train_text, held_out_text = _split_text(
         corpus.tokens, context, config.held_out, unit
@@ -148,8 +149,7 @@ def open_text(
     fingerprint = Fingerprint(
         {CONTENTS_KEY: corpus.digest},
         checksums,
-        legacy_digest=legacy_digest,
-        preprocessing=corpus.preprocessing,
+        preprocessing={**corpus.preprocessing, **marker},
     )
     return TextDataset(
         train_text,
@@ -190,11 +190,6 @@ def _encode(texts: Sequence[Bytes], config: Text, root: Path, log: LogFn) -> _Co
     digest.update(tokens.data)
     saved: dict[str, Any] = {"tokenizer": tokenizer_json, "separator": separator}
     return _Corpus(tokens, vocab_size, separator, digest.hexdigest(), saved)
-
-
-def _digest_with_marks(paths: Sequence[Path], config: Text, root: Path) -> str:
-    """Computes the digest of older checkpoints, which covers byte order marks."""
-    return _encode([_read_file(path) for path in paths], config, root, no_log).digest
 
 
 def _split_text(

@@ -8,7 +8,6 @@ If the training table was joined from several *parties*, each holding some of th
 columns, a new table must contain the columns of all parties.
 """
 
-import functools
 import glob
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
+from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import cast_to_32_bits
 from diamond.runtime.data.arrays import READ_ERRORS
 from diamond.runtime.data.dataset import merge_dicts
@@ -27,6 +27,7 @@ from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE_DIR
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.training.run_directory import RunDirectory
 
 Array = NDArray[Any]
 Source = Path | Sequence[str | Path] | ArrayLike
@@ -164,11 +165,14 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
             raise DataError(f"{source} has no images")
         paths += image_paths
     height, width = data.size
+    is_format_1 = RunDirectory(run.directory).began_in_format_1()
+    decode = format_1.decode_image if is_format_1 else decode_image
+    if is_format_1:
+        format_1.warn_of_pixels(paths, notices.append)
 
     def read(rows: slice) -> Array:
-        decode = functools.partial(decode_image, size=(height, width))
         with ThreadPoolExecutor() as pool:
-            images = pool.map(decode, paths[rows])
+            images = pool.map(lambda path: decode(path, (height, width)), paths[rows])
             return np.stack([normalize_pixels(pixels) for pixels in images])
 
     classes = run.read_preprocessing()["classes"]

@@ -27,12 +27,15 @@ from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
 from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import extract_evaluations, is_saved, read_records
-from diamond.runtime.training.run_directory import INPUTS_FILE, RunDirectory
+from diamond.runtime.training.run_directory import (
+    INPUTS_FILE,
+    MAX_INPUTS_BYTES,
+    RunDirectory,
+)
 from diamond.runtime.training.saved_weights import read_weights
 from diamond.runtime.untrusted_json import check_type, parse_json
 from diamond.runtime.weights.safetensors import Tensors
 
-MAX_PREPROCESSING_BYTES = 256 * 2**20
 UserModel = nnx.Module | ModuleFactory
 
 
@@ -68,7 +71,7 @@ class TrainedRun(NamedTuple):
             SetupError: If the file is missing or corrupt.
         """
         try:
-            data = files.read_regular(self.directory, name, MAX_PREPROCESSING_BYTES)
+            data = files.read_regular(self.directory, name, MAX_INPUTS_BYTES)
             return check_type(dict, parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(

@@ -66,7 +66,12 @@ def launch_islands(
     # Opening the session here reports problems with data, model or checkpoint once,
     # before any member starts. It stays on the CPU to leave the GPUs to the members.
     session = open_session(
-        scheme, root, engine=None, force_virtual=True, note=progress.note
+        scheme,
+        root,
+        engine=None,
+        force_virtual=True,
+        note=progress.note,
+        run_dir=run_dir,
     )
     scheme = session.scheme
     num_members = session.plan.axes[0].size + num_spares

@@ -29,12 +29,14 @@ from diamond.runtime import files, lock
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.supervisor.report import CRASH_FILE, EVENTS_FILE
+from diamond.runtime.untrusted_json import check_type, parse_json
 from diamond.runtime.visibility import refresh, wait_until_visible
 
 RUN_INFO_FILE = "run.json"
 METRICS_FILE = "metrics.jsonl"
 LEDGER_FILE = "sent.json"
 INPUTS_FILE = "inputs.json"
+MAX_INPUTS_BYTES = 256 * 2**20
 # A supervisor or an interrupted start may create these before `run.json` exists.
 _EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH_FILE, EVENTS_FILE)
 # Not the user's either: a claim, and the names under which NFS and FUSE keep a deleted
@@ -69,6 +71,21 @@ class RunDirectory:
         manifests = self.checkpoints.glob("step-*/MANIFEST.json")
         names = (path.parent.name.removeprefix("step-") for path in manifests)
         return tuple(sorted(int(name) for name in names if name.isdecimal()))
+
+    def began_in_format_1(self) -> bool:
+        """Returns whether the run reads its data as in `data/format_1.py`."""
+        refresh(self.path)
+        # Checkpoints go first: `inputs.json` has the number before they are deleted.
+        for path in (
+            *self.checkpoints.glob("step-*/MANIFEST.json"),
+            self.path / INPUTS_FILE,
+        ):
+            # Damage is reported by those who need the rest of the file.
+            with contextlib.suppress(OSError, ValueError, TypeError):
+                data = files.read_regular(path.parent, path.name, MAX_INPUTS_BYTES)
+                if check_type(dict, parse_json(data)).get("format") == 1:
+                    return True
+        return False
 
     def write_info(
         self, name: str, steps: int | None = None, stop: Patience | None = None

@@ -38,7 +38,7 @@ from diamond.dsl.vocabulary import Epochs, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices
 from diamond.runtime.checkpoints.identity import describe_settings
-from diamond.runtime.data import Dataset
+from diamond.runtime.data import Dataset, format_1
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.explain import (
     describe_parties,
@@ -65,6 +65,7 @@ from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.muon import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.weights.pretrained_files import encode_files
 from diamond.runtime.weights.start import start_from_weights
 
@@ -197,6 +198,7 @@ def open_session(
     user_parts: UserParts = NO_USER_PARTS,
     user_data: Dataset | None = None,
     note: LogFn = no_log,
+    run_dir: Path | None = None,
 ) -> Session:
     """Loads a scheme's data, initializes the devices and builds the task.
 
@@ -216,6 +218,7 @@ def open_session(
         user_parts: A user-defined model, loss or optimizer that overrides the scheme's.
         user_data: A dataset that overrides the scheme's, or None.
         note: Receives messages about slow preparation, such as converting data files.
+        run_dir: The run that may be resumed, whose format decides how data is read.
 
     Raises:
         SetupError: If devices are missing, or the processes cannot divide the mesh or
@@ -239,7 +242,11 @@ def open_session(
             "`quorum` has no effect in a single program, where no replica can be late: "
             "it applies under `diamondc launch --engine actors`"
         )
-    data = _load_data(scheme, root, user_data, peers, note)
+    is_format_1 = run_dir is not None and peers.run_on_first(
+        RunDirectory(run_dir).began_in_format_1
+    )
+    with format_1.activate(is_format_1):
+        data = _load_data(scheme, root, user_data, peers, note)
     counts_epochs = isinstance(scheme.train.steps, Epochs)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)

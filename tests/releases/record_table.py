@@ -1,4 +1,4 @@
-"""Like `record.py`, for a folder with `visits.diamond`, a scheme that reads a table."""
+"""Like `record.py`, for a folder with a scheme that reads a table or images."""
 
 import json
 import shutil
@@ -11,12 +11,13 @@ import diamond
 
 def record(folder):
     expected = {}
+    [file] = folder.glob("[!.]*.diamond")
     with tempfile.TemporaryDirectory() as scratch:
         out = Path(scratch) / "run"
         for steps in (4, 8):
-            scheme = diamond.load(folder / "visits.diamond", f"train.steps={steps}")
+            scheme = diamond.load(file, f"train.steps={steps}")
             diamond.run(scheme, out, folder)
-            predicted = diamond.predict(out, folder / "visits.csv")
+            predicted = diamond.predict(out, folder / scheme.data.files)
             expected[steps] = predicted["probabilities"].tolist()
             if steps == 4:  # a lock names the host that wrote it
                 shutil.copytree(

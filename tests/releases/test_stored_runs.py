@@ -6,6 +6,7 @@ They are never written again.
 
 import dataclasses
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -125,6 +126,17 @@ def test_a_run_on_a_table_predicts_and_resumes(copy_release):
     diamond.run(diamond.load("visits.diamond", "train.steps=8"), "run")
     assert read_manifest(STEP.with_name("step-00000008")).format == 2
     found = diamond.predict("run", "visits.csv")["probabilities"]
+    np.testing.assert_allclose(found, expected["8"], 0, 1e-5)
+
+
+def test_a_run_on_deep_images_predicts_and_resumes(copy_release, capsys):
+    expected = copy_release("bfcea373/images")
+    found = diamond.predict("run", "scans")["probabilities"]
+    np.testing.assert_allclose(found, expected["4"], 0, 1e-6)
+    diamond.run(diamond.load("scans.diamond", "train.steps=8"), "run")
+    assert "cut to 8 bits" in " ".join(capsys.readouterr().err.split())
+    shutil.rmtree(STEP)  # as later checkpoints would
+    found = diamond.predict("run", "scans")["probabilities"]
     np.testing.assert_allclose(found, expected["8"], 0, 1e-5)
 
 

@@ -10,7 +10,7 @@ import functools
 import io
 import re
 import unicodedata
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -69,6 +69,7 @@ class ColumnType(NamedTuple):
         """
         if self.form == "point" and not self.missing_values:
             with contextlib.suppress(pa.ArrowException):  # clean numbers, at full speed
+                column[:100].cast(pa.float64())  # fails sooner
                 numbers = column.cast(pa.float64())
                 if not pc.any(pc.is_nan(numbers)).as_py():
                     return numbers
@@ -83,6 +84,16 @@ class ColumnType(NamedTuple):
             return column
         return _map_distinct(column, functools.partial(unicodedata.normalize, "NFC"))
 
+    def drop_missing_numbers(self, column: pa.ChunkedArray) -> pa.ChunkedArray:
+        """Makes the numbers in `missing_values` null, so `-99` also finds `-99.0`."""
+        if not (pa.types.is_integer(column.type) or pa.types.is_floating(column.type)):
+            return column
+        texts = pa.chunked_array([self.missing_values], pa.string())
+        numbers = ColumnType("numbers", self.form or "point").convert(texts).drop_null()
+        dtype = pa.float32() if column.type == pa.float32() else pa.float64()
+        is_missing = pc.is_in(column.cast(dtype, safe=False), numbers.cast(dtype))
+        return pc.if_else(is_missing, pa.scalar(None, column.type), column)
+
 
 def is_text(dtype: pa.DataType) -> bool:
     """Returns whether an Arrow type holds strings."""
@@ -91,27 +102,31 @@ def is_text(dtype: pa.DataType) -> bool:
     return dtype in (pa.string(), pa.large_string(), pa.string_view())
 
 
-def guess_names(texts: Sequence[str]) -> list[str | None]:
-    """Returns the texts as they print after pyarrow has guessed one type for them.
+def guess_name(text: str) -> str | None:
+    """Returns a text as it prints after pyarrow has guessed its type.
 
     Example:
-        >>> guess_names(["01", "2.0"]), guess_names(["True"]), guess_names(["01", "a"])
-        (['1', '2'], ['true'], ['01', 'a'])
+        >>> [guess_name(text) for text in ("01", "2.0", "True", "a", "NA")]
+        ['1', '2', 'true', 'a', None]
     """
+    is_typed = text in MISSING_WORDS or text.lower() in ("true", "false")
+    if re.fullmatch(r"[^\W\d].*|[1-9]\d*", text) and not is_typed:
+        return text
     file = io.BytesIO()
-    pyarrow.csv.write_csv(pa.table({"name": pa.array(texts, pa.string())}), file)
+    pyarrow.csv.write_csv(pa.table({"name": [text]}), file)
     table = pyarrow.csv.read_csv(
         pa.BufferReader(file.getvalue()),
         pyarrow.csv.ReadOptions(use_threads=False, block_size=file.tell() + 1),
     )
-    return list(table["name"].cast(pa.string()).to_pylist())
+    name: str | None = table["name"].cast(pa.string())[0].as_py()
+    return name
 
 
-def guess_name(text: str) -> str | None:
-    """Like `guess_names` for one text, and quick for words and plain integers."""
-    is_typed = text in MISSING_WORDS or text.lower() in ("true", "false")
-    is_plain = re.fullmatch(r"[^\W\d].*|[1-9]\d*", text) and not is_typed
-    return text if is_plain else guess_names([text])[0]
+def may_contain(column: pa.ChunkedArray, characters: bytes) -> bool:
+    """Searches the memory of a text column, which a slice shares with other rows."""
+    buffers = (chunk.buffers()[2] for chunk in column.cast(pa.string()).chunks)
+    texts = (buffer.to_pybytes() for buffer in buffers if buffer)
+    return any(character in text for text in texts for character in characters)
 
 
 def _map_distinct(
@@ -125,7 +140,8 @@ def _map_distinct(
 def _parse_numbers(column: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
     if mark == "." or not pc.any(pc.match_substring(column, ".")).as_py():
         with contextlib.suppress(pa.ArrowInvalid):
-            return column.cast(pa.float64())
+            plain = column if mark == "." else pc.replace_substring(column, ",", ".")
+            return plain.cast(pa.float64())
     column = pc.utf8_lower(pc.replace_substring(column, "\u2212", "-"))
     for pattern, replacement in (
         ("^true$", "1"),

@@ -230,8 +230,10 @@ def read_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
     return column.cast(pa.string())
 
 
-def read_times(column: pa.ChunkedArray) -> NDArray[np.float64]:
-    """Converts numbers to float64, and times of any unit to nanoseconds.
+def read_times(
+    column: pa.ChunkedArray, *, has_unit: bool = True
+) -> NDArray[np.float64]:
+    """Converts numbers to float64, and times to nanoseconds if `has_unit`.
 
     Raises:
         ValueError: If the column has another type or has missing values.
@@ -240,9 +242,9 @@ def read_times(column: pa.ChunkedArray) -> NDArray[np.float64]:
         column = column.cast(column.type.value_type)
     kind, unit = classify_type(column.type), 1.0
     if kind == "times":
-        if pa.types.is_date(column.type):
+        if has_unit and pa.types.is_date(column.type):
             column = column.cast(pa.timestamp("ms"))
-        unit = NANOSECONDS[column.type.unit]
+        unit = NANOSECONDS[column.type.unit] if has_unit else 1.0
         # Arrow casts a temporal type only to the integer type of the same width.
         column = column.cast(pa.int32() if column.type.bit_width == 32 else pa.int64())
     elif kind != "numbers":

@@ -30,6 +30,7 @@ from diamond.runtime.data.paths import (
     make_cache_key,
     stat_file,
 )
+from diamond.runtime.data.table import format_1
 from diamond.runtime.data.table.dialect import (
     Dialect,
     Hints,
@@ -78,6 +79,8 @@ def open_text(
     Raises:
         DataError: If parsing fails or the cache is not writable.
     """
+    if hints.is_format_1:
+        parse = format_1.PARSERS.get(parse, parse)
     if cache_root is None:
         dialect = _detect(path, parse, hints)
         data = b"".join(read_text(path, dialect.encoding))[dialect.start :]
@@ -108,6 +111,8 @@ def open_text(
 
 
 def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
+    if parse is format_1.parse_typed_csv:
+        return format_1.make_dialect(next(read_text(path), b""))
     encoding = detect_encoding(path, hints.encoding)
     if parse is parse_csv:
         return detect_dialect(path, encoding, hints)
@@ -133,7 +138,7 @@ def _convert_parts(
     parts: list[Path] = []
     num_threads = os.cpu_count() or 1
     pending: collections.deque[Future[None]] = collections.deque()
-    key = make_cache_key(repr(dialect).encode())
+    key = make_cache_key(repr((dialect, parse.__name__)).encode())
 
     def write_part(records: Part, part: Path) -> None:
         table = parse_part(parse, records)

@@ -17,17 +17,13 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from diamond.runtime.data.corpus import ENCODINGS
 from diamond.runtime.failures import DataError
 
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 SEPARATORS = ",;\t|"
 CHUNK_BYTES = 2**20
 MAX_SNIFFED_ROWS = 100
-# UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
-BYTE_ORDER_MARKS = {
-    (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE): "utf-32",
-    (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "utf-16",
-}
 # Western text has single accents. Runs are another script, and pairs are UTF-8.
 NOT_WESTERN = re.compile(
     rb"[\x80-\xff]{3}|[\xc2-\xdf][\x80-\xbf]|[\x81\x8d\x8f\x90\x9d]"
@@ -47,6 +43,7 @@ class Hints(NamedTuple):
         names: Columns that the header is expected to have.
         is_binding: False if the hints describe other files, those of training. They
             then yield to a header that has all `names`.
+        is_format_1: Whether to parse as `format_1` does, and detect nothing.
     """
 
     encoding: str | None = None
@@ -55,6 +52,7 @@ class Hints(NamedTuple):
     quotes: str | None = None
     names: tuple[str, ...] = ()
     is_binding: bool = True
+    is_format_1: bool = False
 
 
 class Dialect(NamedTuple):
@@ -126,7 +124,7 @@ def detect_encoding(path: Path, fallback: str | None) -> str:
             f'`{fallback}` is not an encoding: write one such as `encoding = "cp1252"`'
         ) from None
     head = next(read_text(path), b"")
-    for marks, encoding in BYTE_ORDER_MARKS.items():
+    for encoding, marks in ENCODINGS.items():
         if head.startswith(marks):
             return encoding
     if b"\0" in head[:4] or head.startswith((b"PK\3\4", b"PAR1", b"\x1f\x8b")):
@@ -151,8 +149,10 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
     lines = list(itertools.islice(_read_lines(path, encoding), 1000))
     marked, lines = lines, [line.lstrip("\ufeff") for line in lines]
     names = set(map(fold_name, hints.names))
-    if not hints.is_binding:
-        dialect = detect_dialect(path, encoding, Hints(names=hints.names))
+    # No header reveals that quotation marks are text, so that hint yields last.
+    for quotes in () if hints.is_binding else dict.fromkeys([hints.quotes, None]):
+        free = Hints(quotes=quotes, names=hints.names)
+        dialect = detect_dialect(path, encoding, free)
         if names <= set(map(fold_name, dialect.columns)):
             return dialect
     separators = "\t" + SEPARATORS if ".tsv" in path.name.lower() else SEPARATORS
@@ -196,8 +196,7 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
         columns=columns,
         first_line=header.last_line + 1,
         start=len("".join(marked[: header.last_line]).encode()),
-        is_padded=(f'"{dialect.separator} "' if is_quoted else f"{dialect.separator} ")
-        in line,
+        is_padded=f"{dialect.separator} " in re.sub(r'"[^"]*"', '""', line),
         has_bare_na=is_quoted,
     )
 
@@ -209,7 +208,8 @@ def find_line(path: Path, dialect: Dialect, row: int) -> int | None:
     )
     if dialect.separator:
         records = _read_records(lines, dialect.separator, dialect.quotes)
-        numbers = (record.first_line - 1 for record in records)
+        header = list(dialect.columns)  # repeated in concatenated files
+        numbers = (each.first_line - 1 for each in records if each.cells != header)
     else:
         numbers = (number for number, line in enumerate(lines) if ROW.match(line))
     number = next(itertools.islice(numbers, row, None), None)

@@ -18,12 +18,13 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.plugins import PluginLoss
+from diamond.runtime.data import format_1
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Batch, Fingerprint
 from diamond.runtime.data.paths import make_digest_key
 from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.inputs import InputEncoder
-from diamond.runtime.data.table.reading import Reading, make_name_digests
+from diamond.runtime.data.table.reading import Reading
 from diamond.runtime.data.table.source import RowBlock, hash_file_ends
 from diamond.runtime.data.table.stats import (
     HeldOutSplit,
@@ -154,7 +155,7 @@ class ExampleReader:
         }
         paths = {make_digest_key(path, root): path for path in blocks_per_file}
         digests = {key: hash_file_ends(path) for key, path in paths.items()}
-        digests |= make_name_digests(reading)
+        is_format_1 = blocks[0].file.is_format_1
         self.fingerprint = Fingerprint(
             digests,
             files={key: self._checksums[path] for key, path in paths.items()},
@@ -163,7 +164,7 @@ class ExampleReader:
                 "layout": layout,
                 "survey": stats._replace(target_counts=()),
                 "classes": self.class_encoding.values,
-                "reading": reading._asdict(),
+                **(format_1.MARKER if is_format_1 else {"reading": reading._asdict()}),
             },
         )
 

@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.table.cells import ColumnType, guess_name, is_text
 from diamond.runtime.data.table.columns import Floats, read_strings
 from diamond.runtime.data.table.layout import ColumnLayout
-from diamond.runtime.data.table.source import RowBlock
+from diamond.runtime.data.table.source import HIVE_NULL, RowBlock
 from diamond.runtime.data.table.stats import TableStats
 from diamond.runtime.failures import DataError
 
@@ -157,8 +157,10 @@ def read_new_rows(
         known = {value: value for value in vocabularies[name]}
         if is_typed:  # the number 1 is also the name `1.0`
             known = {guess_name(v) or v: v for v in known if v} | known
-        if name not in kinds and block.file.is_csv and "NA" in known:
-            column = column.fill_null("NA")  # format 1 took R's `NA` for a name
+        is_format_1 = name not in kinds
+        word = HIVE_NULL if name in block.file.constants else block.file.is_csv and "NA"
+        if is_format_1 and word in known:  # it took the words of Spark and R for names
+            column = column.fill_null(word)
         texts = pa.chunked_array([column.unique().drop_null()])
         names = ColumnType("names", "", missing_values).convert(texts).to_pylist()
         for index, text in enumerate(texts.to_pylist()):
@@ -166,6 +168,8 @@ def read_new_rows(
             if kinds.get(name) != "names":  # training saw `01` as the number 1
                 guess = names[index] and guess_name(names[index])
                 spellings = [text, names[index], f"{text} 00:00:00", guess]
+                if is_format_1 and not guess and encoder.config.missing == "refuse":
+                    spellings.append(text)  # unseen, since it took no text for missing
             names[index] = next(
                 (known[s] for s in spellings if s in known), spellings[-1]
             )

@@ -26,6 +26,7 @@ from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.parallelism.features import PARTY, list_shared_columns
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
+from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     Fingerprint,
@@ -54,7 +55,7 @@ from diamond.runtime.data.table.layout import (
     is_unnamed,
 )
 from diamond.runtime.data.table.open import MAX_IN_MEMORY_BYTES, ScannedTable
-from diamond.runtime.data.table.reading import Reading, make_name_digests, open_table
+from diamond.runtime.data.table.reading import Reading, open_table
 from diamond.runtime.data.table.source import (
     RowBlock,
     TableFile,
@@ -139,7 +140,8 @@ class PartyFiles(NamedTuple):
         table = self.read(columns, order)
         for name, values in shared.items():
             table = table.append_column(name, pa.array(values))
-        file = TableFile(self.blocks[0].file.path, InMemoryReader(table), constants={})
+        first, reader = self.blocks[0].file, InMemoryReader(table)
+        file = TableFile(first.path, reader, {}, is_format_1=first.is_format_1)
         return RowBlock(file, position=0, num_rows=len(order), is_held_out=False)
 
 
@@ -181,7 +183,9 @@ def join_tables(
     def open_party(party: int) -> tuple[PartyFiles, tuple[list[str], list[str]]]:
         own = dataclasses.replace(config, files=config.files.replace(PARTY, str(party)))
         files = _open_files(own, root, loss, key, log)
-        names = [name for name in list_columns(files.blocks) if not is_unnamed(name)]
+        names = list(list_columns(files.blocks))
+        if not files.blocks[0].file.is_format_1:
+            names = [name for name in names if not is_unnamed(name)]
         return files, (names, files.key_hashes)
 
     files, disclosed = parties.run_round(open_party)
@@ -222,10 +226,7 @@ def join_tables(
         # All parties would log the same class names.
         data = table.open_in_memory(seed, log if party == parties.local[0] else no_log)
         paths = list_paths(files[party].blocks)
-        file_digests = {
-            make_digest_key(path, root): hash_file_ends(path) for path in paths
-        }
-        file_digests |= make_name_digests(reading)
+        file_digests = {make_digest_key(p, root): hash_file_ends(p) for p in paths}
         # Means and categories reveal data, so they must not leave this process.
         is_private = stats.means or stats.categories
         may_share = len(parties.local) == parties.num_parties or not is_private
@@ -262,15 +263,15 @@ def _concat_features(
     first = next(iter(datasets.values()))
     width = max(party.width for party in encoded)
     inputs = np.zeros((len(first.arrays["x"]), len(encoded), width), np.float32)
+    rows = np.arange(len(inputs))
     for party, data in datasets.items():
-        inputs[:, party, : encoded[party].width] = data.arrays["x"][
-            np.arange(len(inputs))
-        ]
-    classes = first.fingerprint.preprocessing["classes"]
+        inputs[:, party, : encoded[party].width] = data.arrays["x"][rows]
+    own = first.fingerprint.preprocessing
+    common = {key: own[key] for key in ("classes", *format_1.MARKER) if key in own}
     fingerprint = Fingerprint(
         merge_dicts(party.file_digests for party in encoded),
         files=merge_dicts(data.fingerprint.files for data in datasets.values()),
-        preprocessing={"parties": preprocessing, "width": width, "classes": classes},
+        preprocessing={"parties": preprocessing, "width": width, **common},
     )
     arrays = {**first.arrays, "x": inputs.reshape(len(inputs), -1)}
     return dataclasses.replace(first, arrays=arrays, fingerprint=fingerprint)

@@ -96,17 +96,6 @@ def is_unnamed(name: str) -> bool:
     return bool(UNNAMED.fullmatch(name))
 
 
-def find_row_numbers(block: RowBlock, layout: ColumnLayout) -> str | None:
-    """Returns an input that counts up under a name that programs give row numbers."""
-    for name, width in zip(layout.numbers, layout.widths, strict=True):
-        if not width and name in ("index", "level_0", "X", "_c0", "id", "Id", "ID"):
-            with block.wrap_errors(name):
-                steps = np.diff(read_numbers(block.read_column(name)))
-            if len(steps) > 1 and (steps == 1).all():
-                return name
-    return None
-
-
 def list_roles(config: Table) -> dict[str, str]:
     """Returns the columns that are neither inputs nor the target, by their setting."""
     roles = {"weight": config.weight, "group": config.group, "time": config.time}
@@ -137,14 +126,16 @@ def choose_columns(
     kinds = list_columns(blocks)
     target, *_ = match_columns([config.target], kinds, "target")
     categories = match_columns(config.categories, kinds, "categories")
-    inputs = _choose_numeric_inputs(config, kinds, target, categories)
+    is_format_1 = blocks[0].file.is_format_1
+    named = [name for name in kinds if is_format_1 or not is_unnamed(name)]
+    inputs = _choose_numeric_inputs(config, kinds, named, target, categories)
     for name in (*categories, *list_roles(config).values()):
         if pa.types.is_nested(blocks[0].file.find_type(name)):
             raise DataError(
                 f"{blocks[0].file.path}: column `{name}` contains lists or records, "
                 "expected one value in each row: choose another column"
             )
-    if config.time in kinds:
+    if config.time in kinds and not is_format_1:
         _check_times(blocks, config.time, kinds[config.time])
     has_classes = may_have_classes(loss)
     allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
@@ -185,7 +176,11 @@ def _has_class_indices(block: RowBlock, column: str) -> bool:
 
 
 def _choose_numeric_inputs(
-    config: Table, kinds: dict[str, set[ColumnKind]], target: str, categories: list[str]
+    config: Table,
+    kinds: dict[str, set[ColumnKind]],
+    named: list[str],
+    target: str,
+    categories: list[str],
 ) -> list[str]:
     """Returns the names of the input columns that are not one-hot encoded."""
     roles = list_roles(config)
@@ -203,7 +198,7 @@ def _choose_numeric_inputs(
                 "from `inputs`, or choose another target"
             )
     else:
-        inputs = [name for name in kinds if not (name in reserved or is_unnamed(name))]
+        inputs = [name for name in named if name not in reserved]
     if not inputs and not categories:
         raise DataError(f"the table has no input columns, only the target `{target}`")
     for name in inputs:

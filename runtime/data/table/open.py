@@ -7,7 +7,7 @@ of them scale features and number classes identically.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,22 +18,25 @@ import pyarrow.compute as pc
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
+from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     Dataset,
     LogFn,
     concat_batches,
     format_classes,
+    no_log,
 )
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import read_strings
+from diamond.runtime.data.table.doubts import list_name_doubts, list_row_doubts
 from diamond.runtime.data.table.examples import ExampleReader
 from diamond.runtime.data.table.inputs import InputEncoder, OneHotRows
 from diamond.runtime.data.table.layout import (
     ColumnLayout,
     choose_columns,
     count_row_bytes,
-    find_row_numbers,
+    is_unnamed,
 )
 from diamond.runtime.data.table.reading import Reading, open_table
 from diamond.runtime.data.table.source import (
@@ -46,7 +49,6 @@ from diamond.runtime.data.table.stats import (
     HeldOutSplit,
     TableStats,
     check_stats,
-    list_doubts,
     merge_stats,
     scan_rows,
 )
@@ -136,7 +138,13 @@ class ScannedTable(NamedTuple):
         )
         if reader.class_encoding.values:
             log(format_classes(reader.class_encoding.values))
-        for doubt in list_doubts(stats, self.layout):
+        if self.blocks[0].file.is_format_1:
+            if any(map(is_unnamed, self.layout.numbers)):
+                format_1.warn(log, "a column of row numbers is an input")
+            classes = reader.class_encoding.values
+            if any("" in names for names in (*stats.categories, classes)):
+                format_1.warn(log, "an empty text counts as a name")
+        for doubt in list_name_doubts(stats, self.layout):
             log(f"warning: {doubt}")
         return reader
 
@@ -200,26 +208,52 @@ def scan_table(config: Table, root: Path, loss: Loss, log: LogFn) -> ScannedTabl
     """
     blocks, reading = open_table(config, root, loss, log)
     layout = choose_columns(blocks, config, loss)
-    if not config.inputs and (name := find_row_numbers(blocks[0], layout)):
-        log(f"warning: the input `{name}` seems to number the rows: set `inputs`")
+    for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
+        log(f"warning: {doubt}")
+    is_format_1 = blocks[0].file.is_format_1
     num_rows = int(count_rows(blocks).sum())
     num_bytes = num_rows * count_row_bytes(layout.numeric_width)
     # A category takes one number in memory, and these have a limit of their own.
-    if max(num_bytes, num_rows * 4 * len(layout.categories)) <= MAX_IN_MEMORY_BYTES:
+    category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
+    if max(num_bytes, category_bytes) <= MAX_IN_MEMORY_BYTES:
         split, stats = scan_rows(blocks, config, layout)
-        return ScannedTable(config, root, loss, blocks, layout, split, stats, reading)
+        table = ScannedTable(config, root, loss, blocks, layout, split, stats, reading)
+        if is_format_1 and not any(block.file.is_converted for block in blocks):
+            for fault in _list_faults_of_format_1(table):
+                format_1.warn(log, fault)
+        return table
 
     def scan() -> tuple[HeldOutSplit, TableStats]:
         log(f"reading {num_rows:,} rows once, to compute column statistics")
         return scan_rows(blocks, config, layout)
 
     # The batch size does not affect the result and is excluded from the key.
-    cached = load_or_compute(root, blocks, (replace(config, batch=1), loss), scan)
+    settings = replace(config, batch=1), loss, is_format_1
+    cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
     split, stats = HeldOutSplit(*split_fields), TableStats(*stats_fields)
     return ScannedTable(
         config, root, loss, blocks, layout, split, stats, reading, is_large=True
     )
+
+
+def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:
+    """Compares a table of format 1 with the same files, read by the current rules."""
+    try:
+        with format_1.activate(False):
+            new = scan_table(old.config, old.root, old.loss, no_log)
+    except DataError as error:
+        yield f"it accepts what a new run would refuse ({error})"
+        return
+    if (count := old.stats.num_rows) != new.stats.num_rows:
+        yield f"it finds {count:,} rows instead of {new.stats.num_rows:,}"
+    elif old.config.time and old.split.counts != new.split.counts:
+        yield "it holds out other rows than the latest"
+    columns = (*old.layout.categories, old.layout.target)
+    names = [(*each.stats.categories, each.stats.target_counts) for each in (old, new)]
+    for column, before, now in zip(columns, *names, strict=False):
+        if len(before) != len(now):
+            yield f"`{column}` has {len(before):,} values instead of {len(now):,}"
 
 
 def lists_to_tuples(value: Any) -> Any:

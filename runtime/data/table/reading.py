@@ -18,7 +18,8 @@ from diamond.dsl.diagnostics.wording import did_you_mean, shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.table.cells import FORMS, ColumnType, guess_names, is_text
+from diamond.runtime.data.table import format_1
+from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text, may_contain
 from diamond.runtime.data.table.columns import (
     classify_type,
     list_columns,
@@ -35,7 +36,6 @@ from diamond.runtime.data.table.source import (
     map_in_threads,
     open_blocks,
 )
-from diamond.runtime.data.table.stats import MAX_CATEGORIES
 from diamond.runtime.failures import DataError
 
 CODE = r"^\s*0\d|[%$€£¥]"  # would parse as a number, but is a name of a class
@@ -58,14 +58,11 @@ class Reading(NamedTuple):
             for each way in which they are written.
         kinds: `ColumnType.kind` of each column in use.
         forms: The form of each column whose values depend on it.
-        renamed: Columns whose names would be numbered or grouped otherwise if pyarrow
-            guessed their type, as for run directories of format 1.
     """
 
     dialects: Sequence[Sequence[Any]] = ()
     kinds: Mapping[str, str] = {}
     forms: Mapping[str, str] = {}
-    renamed: Sequence[str] = ()
 
 
 class _Evidence(NamedTuple):
@@ -93,6 +90,7 @@ def open_table(
         roles["key"] = config.key
     named = (*roles.values(), *config.inputs, *config.categories)
     hints = _make_hints(config, [name for name in named if "*" not in name])
+    hints = hints._replace(is_format_1=format_1.applies_to(config))
     blocks = open_blocks(root, config.files, log, hints)
     if not blocks:
         raise DataError(f"the files of `{config.files}` have no rows")
@@ -102,6 +100,9 @@ def open_table(
         if overlap := paths.intersection(block.file.path for block in held_out):
             raise DataError(f"{min(overlap)} is in both `files` and `held_out`")
         blocks += held_out
+    if hints.is_format_1:
+        require_columns(blocks, select_columns(named, list_columns(blocks)))
+        return blocks, Reading()
     blocks = _unify_names(blocks, hints.names)
     columns = list_columns(blocks)
     if config.key is None:  # else other parties may have these columns
@@ -123,11 +124,8 @@ def open_table(
         return _decide(blocks, uses, config, may_have_classes(loss))
 
     if any(block.file.is_converted for block in blocks):
-        reading = Reading(
-            *load_or_compute(
-                root, blocks, (replace(config, batch=1), loss, uses), decide
-            )
-        )
+        settings = replace(config, batch=1), loss, uses, Reading._fields
+        reading = Reading(*load_or_compute(root, blocks, settings, decide))
     else:
         reading = decide()
     return _apply(blocks, reading, config), reading
@@ -172,14 +170,12 @@ def open_new_rows(
     for name in numbers:
         default = config.decimal or (saved.forms.get(name) if is_alike else None)
         marks = {default} if default else known
+        ambiguous = evidence[name].ambiguous
+        if not saved.kinds and ambiguous and "," not in ambiguous[2]:
+            marks = marks or {"point"}  # the only mark in format 1
         if form := _choose_form(name, "numbers", "new", evidence[name], marks):
             forms[name] = form
     return _apply(blocks, Reading((), kinds, forms), config), blocks
-
-
-def make_name_digests(reading: Reading) -> dict[str, str]:
-    """Returns digests that keep a run of format 1 from resuming with other codes."""
-    return {f"names in `{name}`": "as written" for name in reading.renamed}
 
 
 def _make_hints(config: Table, names: Iterable[str]) -> Hints:
@@ -255,6 +251,8 @@ def _decide(
             rows = [misfit[1] for misfit in evidence[name].misfits.values()]
             if len(times.misfits) < 2 or not max(rows, default=0):
                 kinds[name], evidence[name] = "times", times
+            if len(times.misfits) < 2:
+                _refuse_clocks_among_dates(blocks, name)
         if may_name and not is_numeric:
             kinds[name] = "names"
             del evidence[name]
@@ -267,13 +265,7 @@ def _decide(
             continue
         if form := _choose_form(name, kind, use, found, decided & {*FORMS[kind]}):
             forms[name] = form
-    grouped = select_columns([*config.categories, config.group or "\0"], uses)
-    renamed = [
-        name
-        for name in grouped
-        if kinds[name] == "names" and _is_renamed(blocks, name, name == config.group)
-    ]
-    return Reading(_list_dialects(blocks), kinds, forms, renamed)
+    return Reading(_list_dialects(blocks), kinds, forms)
 
 
 def _has_labels(block: RowBlock, name: str) -> bool:
@@ -286,20 +278,24 @@ def _has_labels(block: RowBlock, name: str) -> bool:
     return bool(pc.any(is_code).as_py())
 
 
-def _is_renamed(blocks: Sequence[RowBlock], name: str, is_group: bool) -> bool:
-    """Compares names as written with names by a guessed type. See `Reading.renamed`."""
-    pairs: set[tuple[str | None, str | None]] = set()
+def _refuse_clocks_among_dates(blocks: Sequence[RowBlock], name: str) -> None:
+    """Refuses `14:30` beside dates, where it would count as the oldest time."""
+    clock, has_dates = None, False
     for block in blocks:
-        if block.file.is_csv:
-            texts = block.read_column(name).unique().drop_null()
-            written = ColumnType("names").convert(pa.chunked_array([texts])).to_pylist()
-            both = zip(written, guess_names(texts.to_pylist()), strict=True)
-            pairs.update((a, b) for a, b in both if a != b or not is_group)
-            if len(pairs) > (0 if is_group else 2 * MAX_CATEGORIES):
-                return True
-    order = sorted((a or "", b or "") for a, b in pairs)
-    guessed = [b for _, b in order]
-    return guessed != sorted(set(guessed))
+        if not is_text(dtype := block.file.find_type(name)):
+            has_dates |= pa.types.is_timestamp(dtype) or pa.types.is_date(dtype)
+            continue
+        texts = ColumnType("times").strip(block.read_column(name))
+        is_clock = pc.match_substring_regex(texts, r"^\d\d?:")
+        has_dates |= bool(pc.any(pc.invert(is_clock)).as_py())
+        if not clock and (row := pc.index(is_clock, True).as_py()) >= 0:
+            clock = block, row, texts[row].as_py()
+    if clock and has_dates:
+        block, row, text = clock
+        raise DataError(
+            f"{block.locate(row)}: column `{name}` has `{shorten(text)}`, a time of "
+            f"day, among dates: {ADVICE['time']}"
+        )
 
 
 def _examine(
@@ -309,21 +305,22 @@ def _examine(
     misfits: dict[str, tuple[RowBlock, int, str]] = {}
 
     def examine(block: RowBlock) -> _Evidence:
-        texts = ColumnType(kind, "", config.missing_values).strip(
-            block.read_column(name)
-        )
-        own, parsed = {}, []
+        texts, own = block.read_column(name), {}
+        parsed: list[pa.ChunkedArray] = []
         for form in FORMS[kind]:
-            if form in misfits:
+            is_same = kind == "numbers" and parsed and not may_contain(texts, b".,")
+            if form in misfits or is_same:
                 continue
+            column_type = ColumnType(kind, form, config.missing_values)
             # The first rows mostly rule a form out, which saves parsing the rest.
             for sample in (texts[:100], texts):
-                values = ColumnType(kind, form).convert(sample)
-                if values.null_count > sample.null_count:
-                    is_misfit = pc.and_(values.is_null(), sample.is_valid())
-                    row = pc.index(is_misfit, True).as_py()
-                    own[form] = (block, row, texts[row].as_py())
-                    break
+                values = column_type.convert(sample)
+                if values.null_count:
+                    is_given = column_type.strip(sample).is_valid()
+                    row = pc.index(pc.and_(values.is_null(), is_given), True).as_py()
+                    if row >= 0:
+                        own[form] = (block, row, texts[row].as_py().strip())
+                        break
             else:
                 parsed.append(values)
         row = pc.index(pc.not_equal(*parsed), True).as_py() if len(parsed) == 2 else -1

@@ -50,6 +50,7 @@ R = TypeVar("R")
 READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
 PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # Spark's name for a missing value
 # Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
 HASHED_BYTES = 64 * 2**10
 MAX_CACHED_BYTES = 256 * 2**20  # size limit for a cached result of a scan
@@ -83,6 +84,7 @@ class TableFile(NamedTuple):
         is_converted: Whether `reader` reads a converted part.
         aliases: The file's own spelling of each column. Empty if all are the same.
         types: How the columns in use are read.
+        is_format_1: Whether it is read for a run of format 1.
     """
 
     path: Path
@@ -94,6 +96,7 @@ class TableFile(NamedTuple):
     is_converted: bool = False
     aliases: Mapping[str, str] = {}
     types: Mapping[str, ColumnType] = {}
+    is_format_1: bool = False
 
     @property
     def is_csv(self) -> bool:
@@ -168,6 +171,8 @@ class RowBlock(NamedTuple):
                 if column_type.kind == "values" and not self.file.is_csv:
                     column_type = column_type._replace(kind="names")
                 column = column_type.convert(column)
+            if column_type and column_type.missing_values:
+                column = column_type.drop_missing_numbers(column)
             arrays[name] = column
         return pa.table(arrays)
 
@@ -178,11 +183,8 @@ class RowBlock(NamedTuple):
 
     def locate(self, row: int) -> str:
         """Names the file and the line, or else the one-based number, of a row."""
-        path, dialect, row = (
-            self.file.path,
-            self.file.dialect,
-            self.first_row + int(row),
-        )
+        path, dialect = self.file.path, self.file.dialect
+        row = self.first_row + int(row)
         with contextlib.suppress(*READ_ERRORS):  # the file may be gone by now
             if dialect and (line := find_line(path, dialect, row)):
                 return f"{path}, line {line:,}"
@@ -239,6 +241,9 @@ def open_blocks(
         ending = _find_ending(path)
         matches = map(PARTITION_DIR.fullmatch, path.relative_to(root).parent.parts)
         constants = {match[1]: _parse_value(match[2]) for match in matches if match}
+        for name, value in constants.items():
+            if value.as_py() == HIVE_NULL and not hints.is_format_1:
+                constants[name] = pa.scalar(None)
         with as_data_error(f"{path} cannot be read as {ending[1:]}", READ_ERRORS):
             if ending in READERS:
                 opened_stat = stat_file(path)
@@ -256,7 +261,8 @@ def open_blocks(
             )
         ]
 
-    files = itertools.chain.from_iterable(map_in_threads(open_file, paths))
+    opened = itertools.chain.from_iterable(map_in_threads(open_file, paths))
+    files = (file._replace(is_format_1=hints.is_format_1) for file in opened)
     return [
         RowBlock(file, position, num_rows, is_held_out)
         for file in files
@@ -347,8 +353,6 @@ def _parse_value(text: str) -> pa.Scalar:
         (DataType(int64), DataType(date32[day]))
     """
     text = urllib.parse.unquote(text)
-    if text == "__HIVE_DEFAULT_PARTITION__":  # Spark's name for a missing value
-        return pa.scalar(None)
     for parse in (int, datetime.date.fromisoformat):
         # Require an exact round trip, so that an ID such as `007` stays a string.
         with contextlib.suppress(ValueError):

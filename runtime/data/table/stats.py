@@ -7,9 +7,8 @@ the required columns, and the partial results are combined with `merge_stats`.
 """
 
 import math
-import re
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,10 +16,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.sampling import make_fast_permutation
-from diamond.runtime.data.table.cells import MISSING_WORDS
 from diamond.runtime.data.table.columns import (
     ColumnKind,
     hash_values,
@@ -28,7 +25,6 @@ from diamond.runtime.data.table.columns import (
     read_strings,
     read_times,
 )
-from diamond.runtime.data.table.dialect import fold_name
 from diamond.runtime.data.table.layout import MAX_CLASSES, ColumnLayout
 from diamond.runtime.data.table.source import RowBlock, count_rows, map_in_threads
 from diamond.runtime.failures import DataError
@@ -130,7 +126,9 @@ def read_split_keys(block: RowBlock, config: Table) -> NDArray[np.float64]:
                 f"{block.locate(row)}: column `{name}` has missing values: fill them "
                 "in, or delete these rows"
             )
-        return hash_values(column) if config.group else read_times(column)
+        if config.group:
+            return hash_values(column)
+        return read_times(column, has_unit=not block.file.is_format_1)
 
 
 def make_held_out_mask(
@@ -199,35 +197,6 @@ def check_stats(stats: TableStats, config: Table, layout: ColumnLayout) -> None:
         raise DataError(f"column `{name}` has no finite values in the training rows")
     if config.weight and not stats.total_weight:
         raise DataError(f"column `{config.weight}` gives all examples weight 0")
-
-
-def list_doubts(stats: TableStats, layout: ColumnLayout) -> Iterator[str]:
-    """Yields a warning for names that are probably not meant as written."""
-    vocabularies = dict(zip(layout.categories, stats.categories, strict=True))
-    if layout.has_text_target:
-        vocabularies[layout.target] = tuple(value for value, _ in stats.target_counts)
-    for name, values in vocabularies.items():
-        spellings = defaultdict(list)
-        for value in values:
-            spellings[re.sub(r"\s|\.0*$", "", fold_name(value))].append(shorten(value))
-        if alike := next((each for each in spellings.values() if len(each) > 1), None):
-            yield (
-                f"column `{name}` has {join_words(alike[:3], 'and')}, which look alike "
-                "but count as different: if they are the same, write them in one way"
-            )
-        if words := [value for value in values if value in (*MISSING_WORDS, "?")]:
-            yield (
-                f"`{words[0]}` in column `{name}` counts as a name: if it means "
-                "missing, list it in `missing_values`"
-            )
-    untrained = [value for value, count in stats.target_counts if not count]
-    is_whole = layout.has_text_target or not any(value % 1 for value in untrained)
-    if untrained and is_whole:  # fractions are probabilities
-        names = [shorten(str(value).removesuffix(".0")) for value in untrained[:3]]
-        yield (
-            f"`{layout.target}` has {join_words(names, 'and')} only in held-out rows, "
-            "and cannot be learned: check the spelling, or hold out other rows"
-        )
 
 
 def _needs_means(config: Table) -> bool:

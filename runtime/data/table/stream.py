@@ -109,10 +109,12 @@ class StreamedTable:
                 lane.prefetch(epoch, offset)
                 lane_rows[lane] = range(offset, offset + len(overlap))
         # No lane overlaps if there are more processes than rows in a batch.
-        batches = [self._reader.make_empty_batch()]
+        if not lane_rows:
+            return self._reader.make_empty_batch()
+        batches = []
         for lane, span in lane_rows.items():
-            batches += map(self._expand, lane.read(epoch, span.start, span.stop))
-        return concat_batches(batches)
+            batches += lane.read(epoch, span.start, span.stop)
+        return self._expand(concat_batches(batches))
 
     def held_out(self) -> Batch:
         """Returns the held-out examples of evenly spaced blocks, read on first use."""

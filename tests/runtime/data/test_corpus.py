@@ -2,7 +2,6 @@
 
 import bz2
 import gzip
-import hashlib
 import io
 import lzma
 import tarfile
@@ -15,7 +14,6 @@ import pytest
 import tokenizers
 
 from diamond.dsl.vocabulary.data import Text
-from diamond.runtime.checkpoints.identity import migrate_digests
 from diamond.runtime.data import DataError
 from diamond.runtime.data.text import open_text
 
@@ -95,13 +93,6 @@ def test_other_bytes_are_kept_and_reported_without_a_tokenizer(tmp_path):
     data = open_corpus(tmp_path, {"a": latin}, has_tokenizer=False, log=notes.append)
     assert data.train_text.tobytes() == latin
     assert "line 2: byte 0xE9 is not UTF-8" in notes[0]
-
-
-def test_a_run_that_read_the_mark_as_text_resumes(tmp_path):
-    marked = TEXT.encode("utf-8-sig")
-    fingerprint = open_corpus(tmp_path, {"a": marked}, has_tokenizer=False).fingerprint
-    saved = {"fields": {"data contents": hashlib.sha256(marked).hexdigest()}}
-    assert migrate_digests(saved, fingerprint)["fields"] == fingerprint.digests
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress])

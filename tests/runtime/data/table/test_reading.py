@@ -100,6 +100,14 @@ FORMS = {
         {"a.csv": "x,y\n1,0\n?,1\n3,0\n"},
         {"missing": "mean", "missing_values": ("?",)},
     ),
+    "missing number": (
+        {"a.csv": "x,y\n1.0,0\n-99.0,1\n3.0,0\n"},
+        {"missing": "mean", "missing_values": ("-99",)},
+    ),
+    "stored missing number": (
+        {"a.parquet": {"x": np.float32([1, -9.9, 3]), "y": [0, 1, 0]}},
+        {"missing": "mean", "missing_values": ("?", "-9.9")},
+    ),
     "long row": ({"a.csv": f"x,n,y\n1,{'a' * 200},0\n2,b,1\n3,c,0\n"}, X),
     "json": (
         {
@@ -144,6 +152,12 @@ REFUSALS = [
     ("x;y\n1.5;0\n1,5;0\n", {}, "line 3: column `x` has `1,5`, .* in one way"),
     (DAYS, TIME, "line 2: `03/04/2024` in column `t` .* `dates = day_first`"),
     (DAYS + "3,0,31/02/2024\n", TIME, "line 4: column `t` .* `31/02/2024`"),
+    (
+        "x,y,t\n1,0,2024-03-01 09:00\n2,1,14:30\n",
+        TIME,
+        "line 3: column `t` has `14:30`, a time of day, among dates",
+    ),
+    ("x,y\n1,0\nx,y\n2,1\n?,0\n", {}, "line 5: column `x` contains text"),
     ("x,y\n1,a\n2,\n", {}, "line 3: target `y` has missing values"),
     (
         "c,y\na,0\n,1\n",
@@ -212,6 +226,7 @@ def test_names_stay_as_written_in_every_file(root):
 @pytest.mark.parametrize(
     "files",
     [
+        {"a.csv": 'c,"b, kg",y\n"a, ""b""",1,0\n"a,""b""",1,0\nc,1,0\n'},
         {"a.parquet": {"c": [b"a", b"b", b"c"], "y": [0, 0, 0]}},
         {"a.jsonl": "".join(f'{{"c": {10**20 + i}, "y": 0}}\n' for i in range(3))},
         {"a.parquet": {"c": ["01", "1"], "y": [0, 0]}, "b.jsonl": '{"c": 2, "y": 0}'},
@@ -219,7 +234,7 @@ def test_names_stay_as_written_in_every_file(root):
 )
 def test_names_of_other_formats_stay_apart(tmp_path, files):
     data = read(tmp_path, files, categories=("c",))
-    np.testing.assert_array_equal(data.arrays["x"], np.eye(3))
+    np.testing.assert_array_equal(data.arrays["x"][:, -3:], np.eye(3))
 
 
 def test_text_takes_the_type_that_another_file_stores(tmp_path):
@@ -229,24 +244,6 @@ def test_text_takes_the_type_that_another_file_stores(tmp_path):
         1,
         0,
     ]
-
-
-@pytest.mark.parametrize(
-    ("codes", "role", "is_renamed"),
-    [
-        ("1 2 10", "categories", False),
-        ("01 02 03", "categories", False),
-        ("01 02 10", "categories", True),
-        ("1 2 10", "group", False),
-        ("01 02 03", "group", True),
-    ],
-)
-def test_codes_that_format_1_encoded_otherwise_change_the_digests(
-    tmp_path, codes, role, is_renamed
-):
-    text = "x,c,y\n" + "".join(f"1,{code},0\n" for code in codes.split())
-    data = read(tmp_path, {"a.csv": text}, **{role: "c" if role == "group" else ("c",)})
-    assert len(data.fingerprint.digests) == 1 + is_renamed
 
 
 def test_doubtful_names_are_warned_of(tmp_path):
@@ -267,17 +264,26 @@ def test_doubtful_names_are_warned_of(tmp_path):
         assert words in "\n".join(notes)
 
 
+def make_run(root, text, **settings):
+    data = read(root, {"a.csv": text}, categories=("c",), **settings)
+    RunDirectory(root).write_inputs(data.fingerprint.preprocessing)
+    scheme = Scheme("t", Mlp(width=4), make_table(categories=("c",), **settings))
+    return TrainedRun(root, scheme, 0, {}, has_user_loss=False)
+
+
+def test_new_rows_keep_the_setting_for_quotes(tmp_path):
+    run = make_run(tmp_path, 'c,y\n"a,0\nb,1\nc",0\n', quotes="none")
+    examples = read_new_examples(run, tmp_path / "d/a.csv")
+    np.testing.assert_array_equal(examples.read(slice(None)), np.eye(3))
+
+
 def test_new_rows_are_read_as_in_training(tmp_path):
-    files = {"a.csv": "x;c;y\n0,5;01;0\n1;02;1\n1;2A;1\n"}
-    data = read(tmp_path, files, categories=("c",))
-    RunDirectory(tmp_path).write_inputs(data.fingerprint.preprocessing)
-    scheme = Scheme("t", Mlp(width=4), make_table(categories=("c",)))
-    run = TrainedRun(tmp_path, scheme, 0, {}, has_user_loss=False)
+    run = make_run(tmp_path, "x;c;y\n0,5;01;0\n1;02;1\n1;2A;1\n")
     (tmp_path / "new.csv").write_text("Report\nid;C;x\n007;01;1,250\n008;1;2\n")
     examples = read_new_examples(run, tmp_path / "new.csv", ids=("id",))
     assert examples.read(slice(None)).tolist() == [[1.25, 1, 0, 0], [2, 0, 0, 0]]
     assert (examples.ids, examples.unseen) == ({"id": ["007", "008"]}, {"c": 1})
-    report = open_session(scheme, tmp_path, engine=None).explain()
+    report = open_session(run.scheme, tmp_path, engine=None).explain()
     assert 'separator = ";"; header = 1' in report
     assert "numbers, decimal = comma: `x`" in report
 

@@ -1,0 +1,56 @@
+"""How a run of format 1 parses tables. See `runtime/data/format_1.py`.
+
+pyarrow guesses the type of each column in each file or part, and nothing is converted
+afterwards. `TableFile.is_format_1` tells the later stages that differ.
+"""
+
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.json
+
+from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.data import format_1
+from diamond.runtime.data.table import text
+from diamond.runtime.data.table.dialect import SEPARATORS, Dialect, read_text
+
+FIRST_LINE = 2
+
+
+def applies_to(config: Table) -> bool:
+    """Returns whether these rules apply. A setting that they lack ends them."""
+    dialect = config.encoding, config.separator, config.header, config.quotes
+    values = config.decimal, config.dates, config.target_type, *config.missing_values
+    return format_1.is_active() and all(x is None for x in (*dialect, *values))
+
+
+def make_dialect(first_chunk: bytes) -> Dialect:
+    """Returns the dialect of CSV, with the separator that its first line has most."""
+    header = first_chunk.partition(b"\n")[0].decode("utf-8", "replace")
+    separator = max(SEPARATORS, key=header.count)
+    return Dialect("utf-8", separator, 1, "double", first_line=FIRST_LINE)
+
+
+def parse_typed_csv(part: text.Part) -> pa.Table:
+    """Parses a part, of which only the first includes the header."""
+    header = b""
+    if part.first_line > FIRST_LINE:
+        header = next(read_text(part.path)).partition(b"\n")[0] + b"\n"
+    return pyarrow.csv.read_csv(
+        pa.BufferReader(header + part.data),
+        pyarrow.csv.ReadOptions(use_threads=False),
+        pyarrow.csv.ParseOptions(
+            delimiter=part.dialect.separator, newlines_in_values=True
+        ),
+    )
+
+
+def parse_typed_json(part: text.Part) -> pa.Table:
+    """Parses JSON Lines, in which text that looks like a time becomes one."""
+    options = pyarrow.json.ReadOptions(use_threads=False, block_size=len(part.data) + 1)
+    return pyarrow.json.read_json(pa.BufferReader(part.data), options)
+
+
+PARSERS: dict[text.Parser, text.Parser] = {
+    text.parse_csv: parse_typed_csv,
+    text.parse_json_lines: parse_typed_json,
+}

@@ -1,0 +1,54 @@
+"""A run of format 1 gets the batches and the inputs that its release gave it."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from diamond.dsl.vocabulary import Table
+from diamond.runtime.data import format_1, open_data
+from tests.releases import record_readings as cases
+
+RECORDED = json.loads((Path(__file__).parent / "bfcea373/readings.json").read_text())
+WARNINGS = {
+    "row numbers": "row numbers is an input",
+    "empty texts": "an empty text counts as a name",
+    "codes": "`c` has 3 values instead of 4",
+    "padded": "`c` has 3 values instead of 2",
+    "stray quote": "a quote does not close",
+    "units of time": "other rows than the latest",
+    "parties": "row numbers is an input",
+    "deep": "cut to 8 bits",
+    "transparent": "transparency",
+    "splits": "count as classes",
+    "compressed": "raw bytes",
+    "hidden": ".a.txt.swp",
+    "UTF-16": "raw bytes",
+}
+
+
+@pytest.mark.parametrize("name", cases.CASES)
+def test_batches(name, tmp_path):
+    notes = []
+    with format_1.activate():
+        _, data = cases.open_case(name, tmp_path, notes.append)
+    assert cases.checksum_batches(data) == RECORDED[name]["batches"]
+    assert data.fingerprint.preprocessing["format"] == 1
+    if name in WARNINGS:
+        assert WARNINGS[name] in "".join(note for note in notes if "0.1.0" in note)
+
+
+@pytest.mark.parametrize("name", [n for n in RECORDED if "inputs" in RECORDED[n]])
+def test_new_rows(name, tmp_path):
+    with format_1.activate():
+        scheme, _ = cases.open_case(name, tmp_path, print)
+    found = cases.checksum_new_rows(scheme, tmp_path, RECORDED[name]["inputs"])
+    assert found == RECORDED[name]["new rows"]
+
+
+def test_a_later_setting_ends_the_old_rules(tmp_path):
+    (tmp_path / "a.csv").write_text("Title\n,x,y\n0,5,0\n1,6,1\n")
+    with format_1.activate():
+        data = open_data(Table("a.csv", "y", 1, held_out=0.0, header=2), tmp_path)
+    assert data.arrays["x"].tolist() == [[5], [6]]
+    assert "format" not in data.fingerprint.preprocessing
