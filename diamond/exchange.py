@@ -24,7 +24,7 @@ from diamond.compiler.transformation.gradients import synchronous as synchronous
 from diamond.compiler.transformation.parameters import elastic as elastic
 from diamond.compiler.transformation.parameters import gossip as gossip
 from diamond.compiler.transformation.parameters import local as local
-from diamond.compiler.transformation.transform import ExchangeState as ExchangeState
+from diamond.compiler.transformation.state import ExchangeState as ExchangeState
 from diamond.compiler.transformation.transform import (
     TransformationWithView as TransformationWithView,
 )

@@ -13,7 +13,7 @@ kept sharded over the axis.
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -30,6 +30,11 @@ from diamond.compiler.exchange.contract import (
 from diamond.compiler.exchange.tables import can_average_directly, make_mixer, make_rule
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import TensorSpec
+from diamond.compiler.transformation.state import (
+    ExchangeState,
+    check_complete,
+    watch_state,
+)
 from diamond.compiler.transformation.validation import (
     check_not_summed,
     check_params,
@@ -40,20 +45,6 @@ from diamond.dsl import vocabulary
 from diamond.dsl.legality import check_legality, check_tensors, raise_errors
 from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
-
-
-class ExchangeState(NamedTuple):
-    """Per-device state of a standalone exchange.
-
-    Attributes:
-        updates: Number of `update` calls so far, `int32[]`.
-        rule: State of the rule, such as the parameters at the last exchange.
-        mixer: State of the mixer, such as this device's error-feedback residuals.
-    """
-
-    updates: jax.Array
-    rule: State
-    mixer: State
 
 
 class TransformationWithView(optax.GradientTransformationExtraArgs):  # type: ignore[misc]
@@ -144,6 +135,8 @@ class StandaloneExchange:
         del extra_args
         rule, mixer = self._make_rule_and_mixer(values)
         check_params(rule, params)
+        check_complete(state)
+        watch_state(state, rule.every)
         size = get_axis_size(self.axis)
         if self.size not in (None, size):
             raise ValueError(

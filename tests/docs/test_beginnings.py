@@ -1,5 +1,6 @@
 """The code of the pages for people who come from elsewhere runs as it stands there."""
 
+import functools
 import json
 import os
 import re
@@ -43,6 +44,10 @@ def test_from_jax(tmp_path, monkeypatch) -> None:
     assert exchanged.keys() == expected.keys()
     for name, array in exchanged.items():
         np.testing.assert_allclose(array, expected[name], rtol=1e-4)
+    # Stepped from Python it does the same, and every way of saving resumes bitwise.
+    close = functools.partial(np.testing.assert_allclose, rtol=1e-4)
+    jax.tree.map(close, names["carry"][0], names["exchanged"])
+    jax.tree.map(np.testing.assert_array_equal, names["resumed"], names["carry"])
 
 
 def test_from_pytorch(tmp_path, monkeypatch) -> None:
