@@ -6,6 +6,9 @@ defines a custom PRNG implementation that samples each row separately:
 
     row i = bits(fold_in(key, index of example i in the global batch))
 
+An example may also have several consecutive rows, as in `[examples * tokens, width]`.
+A scalar, or an array with a leading dim of 1, is shared by all examples.
+
 `variables.py` substitutes these keys into a module's RNG streams, so unmodified layers
 use them through `jax.random`.
 """
@@ -20,6 +23,13 @@ from jax.extend.random import define_prng_impl
 
 KEY_WORDS = 2  # A threefry key consists of two uint32 words.
 Shape = tuple[int, ...]
+# How the dtypes of the two kinds of keys begin, when printed.
+EXAMPLE_KEY, SHARED_KEY = "key<examples", "key<shared"
+SHAPE_ADVICE = (
+    "sample `[examples, ...]` or `[examples * n, ...]` for values of each example, and "
+    "`()` or `[1, ...]` for values that all examples share. Give `nnx.Dropout` its "
+    "input with the examples first, and do not split keys by example"
+)
 
 
 def make_example_keys(
@@ -34,7 +44,7 @@ def make_example_keys(
 
     Returns:
         A key array of shape `keys.shape[:-1]`. Sampling from a key raises `ValueError`
-        unless the requested shape starts with `num_examples`.
+        unless the shape is `()`, or starts with 1 or a multiple of `num_examples`.
 
     Example:
         >>> data = jax.random.key_data(jax.random.key(0))
@@ -49,11 +59,30 @@ def make_example_keys(
     return wrapped
 
 
+def make_shared_key(key: jax.Array) -> jax.Array:
+    """Converts an example key to one that samples the same for every example.
+
+    Any other key is returned unchanged.
+
+    Example:
+        >>> data = jax.random.key_data(jax.random.key(0))
+        >>> keys = [make_shared_key(make_example_keys(data, i, 1)) for i in (0, 1)]
+        >>> bool(jax.random.bits(keys[0], (1,)) == jax.random.bits(keys[1], (1,)))
+        True
+    """
+    if not str(key.dtype).startswith(EXAMPLE_KEY):
+        return key
+    data = jax.random.key_data(key)
+    shared: jax.Array = jax.random.wrap_key_data(data, impl=_define_impl(None))
+    return shared
+
+
 @functools.cache
-def _define_impl(num_examples: int) -> Hashable:
+def _define_impl(num_examples: int | None) -> Hashable:
     """Defines a PRNG whose key data is a threefry key followed by `first_index`.
 
-    The result is cached because each new definition would trigger recompilation.
+    With None, it ignores the index. The result is cached because each new definition
+    would trigger recompilation.
     """
 
     def get_threefry_key(data: jax.Array) -> jax.Array:
@@ -76,27 +105,31 @@ def _define_impl(num_examples: int) -> Hashable:
 
     def random_bits(data: jax.Array, bit_width: int, shape: Shape) -> jax.Array:
         """Samples each row from a key folded with its example's global index."""
-        if shape[:1] != (num_examples,):
-            raise ValueError(
-                f"the model samples a random array of shape {shape}, but the leading "
-                f"dim must be its {num_examples} examples: sample `[examples, ...]`, "
-                "so that the values do not depend on how the batch is sharded"
-            )
         dtype = jnp.dtype(f"uint{bit_width}")
+        if num_examples is None or not shape or shape[0] == 1 < num_examples:
+            return jax.random.bits(get_threefry_key(data), shape, dtype)
+        num_rows, remainder = divmod(shape[0], num_examples)
+        if remainder:
+            raise ValueError(
+                f"the model samples a random array of shape {shape} for "
+                f"{num_examples} examples: {SHAPE_ADVICE}"
+            )
+        example_shape = shape[1:] if num_rows == 1 else (num_rows, *shape[1:])
 
         def sample_row(index: jax.Array) -> jax.Array:
             key = jax.random.fold_in(get_threefry_key(data), index)
-            return jax.random.bits(key, shape[1:], dtype)
+            return jax.random.bits(key, example_shape, dtype)
 
         indices = data[KEY_WORDS] + jnp.arange(num_examples, dtype=jnp.uint32)
-        return jax.vmap(sample_row)(indices)
+        return jax.vmap(sample_row)(indices).reshape(shape)
 
+    name = "shared" if num_examples is None else f"examples{num_examples}"
     return define_prng_impl(
         key_shape=(KEY_WORDS + 1,),
         seed=seed,
         split=split,
         random_bits=random_bits,
         fold_in=fold_in,
-        name=f"examples{num_examples}",
-        tag=f"examples{num_examples}",
+        name=name,
+        tag=name,
     )

@@ -318,7 +318,10 @@ def _make_functional(
     def merge_with_variables(params: Params, values: Mapping[Path, Any]) -> Any:
         """Rebuilds the module. `values` override `params` and the initial variables."""
         leaves = {**initial_values, **flatten_mapping(export(params)), **values}
-        return nnx.merge(template.graph, unflatten_mapping(leaves), template.constants)
+        state = unflatten_mapping(leaves)
+        module = nnx.merge(template.graph, state, template.constants)
+        _widen_carries(module)
+        return module
 
     def merge(params: Params) -> Any:
         """Rebuilds the module in evaluation mode."""
@@ -351,6 +354,16 @@ def _make_functional(
         dtypes=dtypes,
         variables=variable_fns if variables else None,
     )
+
+
+def _widen_carries(module: nnx.Module) -> None:
+    """Gives recurrent cells a carry in fp64 if their parameters were widened to it."""
+    # Flax creates the first carry in `param_dtype`, and a scan must keep its type.
+    for _, cell in nnx.iter_graph(module):
+        if isinstance(cell, nnx.RNNCellBase) and hasattr(cell, "param_dtype"):
+            params = jax.tree.leaves(nnx.state(cell, nnx.Param))
+            if any(param.dtype == np.float64 for param in params):
+                cell.param_dtype = jnp.float64
 
 
 def _convert_to_dict(state: Any) -> Params:

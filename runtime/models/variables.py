@@ -4,7 +4,7 @@ For each microbatch, the module is rebuilt from its parameters and from the vari
 that the previous microbatch produced. Two adjustments make an ordinary module train the
 same way on any number of devices:
 
-* `nnx.BatchNorm` layers pool their statistics across devices.
+* `nnx.BatchNorm` layers pool their statistics across devices (`sharded_layers.py`).
 * RNG streams, as used by `nnx.Dropout`, derive each example's random numbers from its
   index in the global batch (see `example_keys.py`).
 """
@@ -19,6 +19,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.step.task import Params
 from diamond.runtime.models.example_keys import KEY_WORDS, make_example_keys
+from diamond.runtime.models.sharded_layers import adapt_layers
 
 Path = tuple[Any, ...]  # Attribute names and list indices from the root module.
 
@@ -76,9 +77,7 @@ def make_variable_functions(
                 )
                 values[count_path] = jnp.zeros_like(values[count_path])
         module = merge(params, values)
-        for _, node in nnx.iter_graph(module):
-            if isinstance(node, nnx.BatchNorm):
-                node.axis_name = axes or None  # type: ignore[assignment]
+        adapt_layers(module, axes)
         return module
 
     def read(module: Any, old_variables: Params) -> Params:

@@ -29,12 +29,33 @@ def test_a_batch_has_one_draw_however_it_is_cut(draw: Any) -> None:
     assert len(np.unique(whole, axis=0)) > 1
 
 
-@pytest.mark.parametrize("shape", [(), (3,), (1, 6)])
+def test_a_row_is_drawn_from_the_key_and_the_index_of_its_example() -> None:
+    def draw() -> Any:
+        key = make_example_keys(DATA, jnp.uint32(4), 2)
+        row = jax.random.bits(jax.random.fold_in(jax.random.key(0), 5), (6,))
+        return row, jax.random.bits(key, (2, 6)), jax.random.bits(key, (4, 3))
+
+    row, by_example, flattened = map(np.asarray, jax.jit(draw)())
+    assert (by_example[1] == row).all()
+    assert (flattened[2:].ravel() == row).all()
+
+
+@pytest.mark.fast_cases("shape1")
+@pytest.mark.parametrize("shape", [(), (1, 6)])
+def test_what_has_no_dim_for_the_examples_is_shared(shape: tuple[int, ...]) -> None:
+    def draw() -> Any:
+        keys = make_example_keys(DATA, 0, 6), make_example_keys(DATA, 2, 2)
+        return [jax.random.bits(key, shape) for key in keys]
+
+    np.testing.assert_array_equal(*jax.jit(draw)())
+
+
+@pytest.mark.parametrize("shape", [(3,), (8, 6)])
 def test_what_does_not_begin_with_the_examples_is_refused(
     shape: tuple[int, ...],
 ) -> None:
     key = make_example_keys(DATA, jnp.uint32(0), 6)
-    with pytest.raises(ValueError, match=r"leading dim must be its 6 examples"):
+    with pytest.raises(ValueError, match=r"for 6 examples: sample `.examples, "):
         jax.jit(lambda key: jax.random.uniform(key, shape))(key)
 
 
