@@ -51,10 +51,10 @@ def find_matrix(
 def make_matrix_finder(dims: Any) -> Callable[[Any], Any]:
     """Returns the `muon_weight_dimension_numbers` for a model's tree of dim names."""
     leaves = jax.tree.leaves_with_path(dims, is_leaf=lambda x: isinstance(x, tuple))
-    dims_by_path = {_format_path(keys): names for keys, names in leaves}
+    dims_by_path = {format_path(keys): names for keys, names in leaves}
 
     def find(keys: tuple[Any, ...], leaf: Any) -> MuonDimensionNumbers | None:
-        path = _format_path(keys)
+        path = format_path(keys)
         return find_matrix(path, dims_by_path.get(path, ()), leaf.ndim)
 
     # By path, since optax passes trees in which some parameters are masked.
@@ -69,7 +69,7 @@ def describe_muon(dims: Any, params: Any) -> str:
         matrices, is_leaf=lambda x: x is None or isinstance(x, MuonDimensionNumbers)
     ):
         # Blocks are alike, so each of their parameters is listed once.
-        parts = ("*" if p.isdecimal() else p for p in _format_path(keys).split("/"))
+        parts = ("*" if p.isdecimal() else p for p in format_path(keys).split("/"))
         groups["Adam" if matrix is None else "Muon"]["/".join(parts)] = None
     lines = [
         f"  {name}: {', '.join(paths) or 'none'}" for name, paths in groups.items()
@@ -77,5 +77,6 @@ def describe_muon(dims: Any, params: Any) -> str:
     return "\n".join(["updates of `muon`", *lines])
 
 
-def _format_path(keys: tuple[Any, ...]) -> str:
+def format_path(keys: tuple[Any, ...]) -> str:
+    """Returns the name of a parameter, such as `head/kernel`, from its key path."""
     return jax.tree_util.keystr(keys, simple=True, separator="/")

@@ -7,6 +7,7 @@ schedules, such as `warmup_cosine`, that take their length from the run.
 """
 
 import functools
+import re
 from collections.abc import Callable
 from fnmatch import fnmatchcase
 from typing import Any
@@ -19,7 +20,7 @@ from optax import contrib
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Signature
 from diamond.dsl.vocabulary.training import Call
-from diamond.runtime.tasks.muon import make_matrix_finder
+from diamond.runtime.tasks.muon import format_path, make_matrix_finder
 
 
 # Returning the same function objects lets JAX reuse its tracing and compilation caches.
@@ -86,14 +87,10 @@ def make_mask_fn(patterns: str) -> Callable[[Any], Any]:
     """
 
     def matches(path: tuple[Any, ...], _: object) -> bool:
-        name = _format_path(path)
+        name = format_path(path)
         return any(fnmatchcase(name, pattern) for pattern in patterns.split())
 
     return functools.partial(jax.tree_util.tree_map_with_path, matches)
-
-
-def _format_path(path: tuple[Any, ...]) -> str:
-    return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
 def check_mask(call: Call, params: optax.Params) -> None:
@@ -101,7 +98,7 @@ def check_mask(call: Call, params: optax.Params) -> None:
     mask = dict(call.arguments).get("mask")
     if mask is None or any(jax.tree.leaves(make_mask_fn(str(mask))(params))):
         return
-    names = [_format_path(path) for path, _ in jax.tree.leaves_with_path(params)]
+    names = [format_path(path) for path, _ in jax.tree.leaves_with_path(params)]
     raise ValueError(
         f'`mask = "{mask}"` of `{call.name}` matches no parameter of the model: it has '
         f"{join_words(names[:5], 'and')}"
@@ -111,7 +108,7 @@ def check_mask(call: Call, params: optax.Params) -> None:
 def check_user_optimizer(
     optimizer: optax.GradientTransformation, params: optax.Params
 ) -> None:
-    """Checks that `optimizer.init` accepts the model's parameter tree."""
+    """Checks that `optimizer` accepts the model's parameters, and needs no loss."""
     if not hasattr(optimizer, "update"):
         # A common mistake is to pass `optax.adam` instead of `optax.adam(...)`.
         name = getattr(optimizer, "__name__", "")
@@ -121,13 +118,36 @@ def check_user_optimizer(
             f"{name or type(optimizer).__name__}{hint}"
         )
     try:
-        jax.eval_shape(optimizer.init, params)
+        state = jax.eval_shape(optimizer.init, params)
     except (TypeError, ValueError) as error:
         raise ValueError(
             f"the optimizer does not accept the model's parameters: {error}\nAll keys "
             "of the parameter tree are strings, even list indices: give optax a "
             "function that builds the mask or labels, not a ready-made tree"
         ) from error
+    if needed := _find_extra_arguments(optimizer, state, params):
+        raise ValueError(
+            f"the optimizer's `update` needs {join_words(needed, 'and')}, but it gets "
+            "only gradients and parameters, since each replica sees a different loss. "
+            "Give the learning rate a schedule, such as `optax.cosine_decay_schedule`, "
+            "and end on a plateau with `stop = patience(...)`; or call this optimizer "
+            "in a loop of your own, with `diamond.exchange` and the mean of the losses"
+        )
+
+
+def _find_extra_arguments(
+    optimizer: optax.GradientTransformation, state: Any, params: optax.Params
+) -> list[str]:
+    """Returns the keywords without which `update` fails, such as the loss `value`."""
+    # `optax.chain` hides the signatures of its parts, so only a call can tell.
+    try:
+        jax.eval_shape(optimizer.update, params, state, params)
+    except Exception as error:  # It may need mesh axes. The step reports other faults.
+        if missing := re.search(r"required keyword-only arguments?: (.*)", str(error)):
+            return re.findall(r"'(\w+)'", missing[1])
+        # SAM and Sophia declare theirs as optional, and then insist.
+        return re.findall(r"^(\w+_fn) must be provided", str(error))
+    return []
 
 
 def _call_factory(

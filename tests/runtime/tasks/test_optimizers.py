@@ -23,6 +23,7 @@ from diamond.runtime.tasks.optimizers import (
     build_optimizer,
     build_schedule,
     check_mask,
+    check_user_optimizer,
 )
 from docs.generate.optax_signatures import LEFT_OUT, NO_SCHEDULES, optax_signatures
 
@@ -66,6 +67,31 @@ def test_what_needs_the_loss_is_left_out_since_it_does(name: str) -> None:
     optimizer = function(**required)
     with pytest.raises((TypeError, ValueError)):
         optimizer.update(PARAMS, optimizer.init(PARAMS), PARAMS)
+
+
+TAKES_THE_LOSS = {
+    "plateau": lambda: optax.chain(optax.adam(0.1), contrib.reduce_on_plateau()),
+    "polyak": optax.polyak_sgd,
+    "momo": contrib.momo,
+    "lbfgs": optax.lbfgs,
+    "line_search": lambda: optax.scale_by_backtracking_linesearch(5),
+    "sophia": lambda: contrib.sophia(0.1),
+    "sam": lambda: contrib.sam(optax.sgd(0.1), optax.sgd(0.1), opaque_mode=True),
+    "wrapped": lambda: optax.apply_if_finite(optax.polyak_sgd(), 3),
+    "accumulated": lambda: optax.MultiSteps(contrib.momo(), 2),
+}
+
+
+@pytest.mark.fast_cases("plateau", "sam")
+@pytest.mark.parametrize("name", TAKES_THE_LOSS)
+def test_a_users_optimizer_that_takes_the_loss_is_refused(name: str) -> None:
+    with pytest.raises(ValueError, match=r"needs `(value|obj_fn|grad_fn)`.* schedule"):
+        check_user_optimizer(TAKES_THE_LOSS[name](), PARAMS)
+
+
+def test_an_optimizer_with_a_collective_is_not_taken_for_one() -> None:
+    optimizer = optax.stateless(lambda updates, _: jax.lax.pmean(updates, "data"))
+    check_user_optimizer(optimizer, PARAMS)
 
 
 def examples(row: Signature) -> list[Call]:
