@@ -1,4 +1,4 @@
-"""`diamondc plot`: plots the loss curves of one or more runs.
+"""`diamondc plot`: plots the loss or another metric of one or more runs.
 
 The curves are read from the metrics log of each run directory and drawn by
 `runtime.training.plot`. matplotlib is an optional dependency, so that module is only
@@ -31,6 +31,7 @@ def require_matplotlib() -> Iterator[None]:
     epilog=options.format_examples(
         "diamondc plot runs/digits --to digits.png",
         "diamondc plot runs/dense runs/int8 runs/local --to runs.pdf",
+        "diamondc plot runs/digits --metric accuracy --to accuracy.png",
         "diamondc plot runs/* --axis host --to runs.svg",
     )
 )
@@ -48,12 +49,18 @@ def require_matplotlib() -> Iterator[None]:
     help="The mesh axis whose traffic is plotted; by default, the outermost axis with "
     "any traffic.",
 )
-def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> None:
-    """Plot the loss curves of one or more runs.
+@click.option(
+    "--metric",
+    default="loss",
+    metavar="NAME",
+    help="Any value that the runs log or evaluate; by default, the loss.",
+)
+def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> None:
+    """Plot the loss or another metric of one or more runs.
 
-    Each RUN is a run directory; by default, all in runs/. The loss is plotted against
-    steps, wall-clock time and bytes sent per device. Requires matplotlib:
-    `pip install 'diamondc[plot]'`.
+    Each RUN is a run directory; by default, all in runs/. The metric is plotted against
+    steps, wall-clock time and bytes sent per device. A star marks the best checkpoint
+    if train.keep tracks one. Requires matplotlib: `pip install 'diamondc[plot]'`.
     """
     from diamond.dsl.diagnostics.wording import format_count
     from diamond.runtime.training.run_directory import list_runs
@@ -63,5 +70,8 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None) -> None:
         from diamond.runtime.training.plot import plot_runs
     to = check_chart_path(to, "plot")
     run_dirs = runs or list_runs(Path("runs"))
-    plot_runs(run_dirs, to, axis)
-    click.echo(f"plotted {format_count(len(run_dirs), 'run')} in {to}")
+    left_out = plot_runs(run_dirs, to, axis, metric)
+    for name in left_out:
+        click.echo(f"note: {name} has no value of `{metric}`", err=True)
+    num_plotted = len(run_dirs) - len(left_out)
+    click.echo(f"plotted {format_count(num_plotted, 'run')} in {to}")

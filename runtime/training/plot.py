@@ -1,32 +1,38 @@
 """Charts for `diamondc plot` and `diamondc compare --plot`.
 
-`plot_runs` compares loss curves by steps, wall-clock time and communication volume,
-using only each run's metrics log. Figures are built without `pyplot`, so no display is
-needed. Import this module lazily, since matplotlib is an optional dependency.
+`plot_runs` compares a metric of runs by steps, wall-clock time and bytes sent.
+Figures are built without `pyplot`, so no display is needed. Import this module lazily,
+since matplotlib is an optional dependency.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.progress import format_duration
-from diamond.runtime.training.metrics import is_number, read_records
-from diamond.runtime.training.run_directory import RunDirectory
-from diamond.runtime.training.status import read_run_info
+from diamond.runtime.training.curves import Curve, Point, read_curve
 
 # A plot axis becomes logarithmic when its values differ by at least this factor.
 LOG_SCALE_RATIO = 10.0
 # The colour-blind-safe Okabe-Ito palette.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 LINE_STYLES = ("-", "--", ":", "-.")  # for more runs than there are colours
+DOT: dict[str, Any] = {"marker": "o", "markeredgecolor": "white", "markersize": 7}
+BEST_MARK: dict[str, Any] = {
+    "linestyle": "",
+    "marker": "*",
+    "markeredgecolor": "black",
+    "markersize": 15,
+    "zorder": 3,
+}
 STYLE = {
     "axes.axisbelow": True,
     "axes.edgecolor": "#888888",
@@ -42,44 +48,14 @@ STYLE = {
     "savefig.facecolor": "white",
     "savefig.transparent": False,
     "svg.fonttype": "none",
+    "text.usetex": False,  # Names of runs and metrics are not TeX.
     "xtick.color": "#555555",
     "ytick.color": "#555555",
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Point:
-    """A logged loss and the cumulative cost of reaching it.
-
-    Attributes:
-        loss: Training or held-out loss.
-        step: Steps taken.
-        seconds: Wall-clock time, summed over restarts.
-        sent_bytes: Bytes sent per device, keyed by mesh axis, outermost first.
-    """
-
-    loss: float
-    step: int
-    seconds: float
-    sent_bytes: dict[str, float]
-
-
-@dataclass(frozen=True, slots=True)
-class Curve:
-    """The training and held-out losses of a run. `training` is never empty."""
-
-    name: str
-    training: list[Point]
-    held_out: list[Point]
-
-    def find_sending_axis(self) -> str | None:
-        """Returns the outermost mesh axis with any traffic, or None."""
-        sent_bytes = self.training[-1].sent_bytes
-        return next((axis for axis, num_bytes in sent_bytes.items() if num_bytes), None)
-
-
 class _Panel(NamedTuple):
-    """One subplot of the loss against a measure of cost."""
+    """One subplot of the metric against a measure of cost."""
 
     label: str
     get_cost: Callable[[Curve, Point], float]
@@ -87,29 +63,43 @@ class _Panel(NamedTuple):
     curves: list[Curve]
 
 
-def plot_runs(run_dirs: Sequence[Path], path: Path, axis: str | None = None) -> None:
-    """Plots the losses of runs against steps, time and bytes sent, side by side.
+def plot_runs(
+    run_dirs: Sequence[Path], path: Path, axis: str | None = None, metric: str = "loss"
+) -> list[str]:
+    """Plots a metric of runs against steps, time and bytes sent, side by side.
 
     Args:
         run_dirs: Run directories, which also serve as legend labels.
         path: Output file. Its suffix selects the format, e.g. `.png` or `.pdf`.
         axis: Mesh axis whose traffic is shown. Defaults to each run's outermost axis
             with traffic. The panel is omitted if no run has any.
+        metric: Name of a value that the runs log in training or in evaluations.
+
+    Returns:
+        The runs that were left out because they lack `metric`.
 
     Raises:
-        SetupError: If a run has no losses yet, no run used `axis`, or saving fails.
+        SetupError: If a run has logged nothing yet, no run has `metric` or used `axis`,
+            or saving fails.
     """
-    curves = [read_curve(run_dir) for run_dir in run_dirs]
+    all_curves = [read_curve(run_dir, metric) for run_dir in run_dirs]
+    curves = [curve for curve in all_curves if curve.points]
+    if not curves:
+        known = dict.fromkeys(name for curve in all_curves for name in curve.metrics)
+        raise SetupError(
+            f"no run has a value of `{metric}`: their metrics are "
+            f"{join_words(known, 'and')}"
+        )
     mesh_axes = {curve.name: axis or curve.find_sending_axis() for curve in curves}
 
     def get_bytes(curve: Curve, point: Point) -> float:
         mesh_axis = mesh_axes[curve.name]
         return 0.0 if mesh_axis is None else point.sent_bytes.get(mesh_axis, 0.0)
 
-    senders = [curve for curve in curves if get_bytes(curve, curve.training[-1])]
+    senders = [curve for curve in curves if get_bytes(curve, curve.points[-1])]
     if axis and not senders:
         known_axes = dict.fromkeys(
-            name for c in curves for name in c.training[-1].sent_bytes
+            name for c in curves for name in c.points[-1].sent_bytes
         )
         raise SetupError(
             f"no run has sent anything over `{axis}`: their axes are "
@@ -125,50 +115,85 @@ def plot_runs(run_dirs: Sequence[Path], path: Path, axis: str | None = None) -> 
         axis_label = f"`{names.pop()}`" if len(names) == 1 else "the outermost axis"
         label = f"sent by a device over {axis_label}"
         panels.append(_Panel(label, get_bytes, EngFormatter("B"), senders))
-    _plot_panels(panels, curves, path)
+    _plot_panels(panels, curves, metric, path)
+    return [curve.name for curve in all_curves if not curve.points]
 
 
-def _plot_panels(panels: Sequence[_Panel], curves: Sequence[Curve], path: Path) -> None:
-    """Saves a row of panels that share one loss axis and one legend."""
+def _plot_panels(
+    panels: Sequence[_Panel], curves: Sequence[Curve], metric: str, path: Path
+) -> None:
+    """Saves a row of panels that share the metric's axis and one legend."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(4.2 * len(panels), 4), dpi=200, layout="constrained")
         subplots = figure.subplots(1, len(panels), sharey=True)
         for ax, panel in zip(subplots, panels, strict=True):
             _draw_panel(ax, panel, curves)
-        losses = [p.loss for curve in curves for p in curve.training + curve.held_out]
-        if min(losses) > 0 and max(losses) >= LOG_SCALE_RATIO * min(losses):
+        values = [point.value for curve in curves for point in curve.points]
+        if min(values) > 0 and max(values) >= LOG_SCALE_RATIO * min(values):
             subplots[0].set_yscale("log")
             subplots[0].yaxis.set_major_formatter(FuncFormatter(lambda y, _: f"{y:g}"))
-        subplots[0].set_ylabel("loss (line: training, dot: held out)")
-        figure.legend(
-            *subplots[0].get_legend_handles_labels(),
-            loc="outside upper left",
-            ncols=4,
-            frameon=False,
-        )
+        kinds = {
+            "line: training": any(curve.training for curve in curves),
+            "dot: held out": any(curve.held_out for curve in curves),
+        }
+        key = ", ".join(kind for kind, is_drawn in kinds.items() if is_drawn)
+        subplots[0].set_ylabel(f"{metric} ({key})", parse_math=False)
+        _add_legend(figure, curves)
         _save_figure(figure, path)
 
 
+def _add_legend(figure: Figure, curves: Sequence[Curve]) -> None:
+    handles, labels = [], []
+    for index, curve in enumerate(curves):
+        colour, style = _choose_style(index)
+        handles.append(Line2D([], [], lw=1.6, color=colour, linestyle=style))
+        best = "" if curve.best_step is None else f" (best: step {curve.best_step:,})"
+        labels.append(curve.name + best)
+    if any(curve.best_step is not None for curve in curves):
+        handles.append(Line2D([], [], color="#555555", **BEST_MARK))
+        labels.append("best checkpoint")
+    # Matplotlib would omit a label that starts with `_`, and typeset one with `$`.
+    legend = figure.legend(
+        handles, ["run"] * len(handles), loc="outside upper left", ncols=4
+    )
+    legend.set_frame_on(False)
+    for text, label in zip(legend.get_texts(), labels, strict=True):
+        text.set(text=label, parse_math=False)
+
+
+def _choose_style(index: int) -> tuple[str, str]:
+    """Returns the colour and the line style of the run with this index."""
+    cycle, place = divmod(index, len(COLOURS))
+    return COLOURS[place], LINE_STYLES[cycle % len(LINE_STYLES)]
+
+
 def _draw_panel(ax: Axes, panel: _Panel, all_curves: Sequence[Curve]) -> None:
-    """Draws training losses as lines and held-out losses as dots, over a cost axis."""
+    """Draws training values as lines and held-out values as dots, over a cost axis."""
+
+    def draw(curve: Curve, points: Sequence[Point], **style: Any) -> None:
+        costs = [panel.get_cost(curve, point) for point in points]
+        ax.plot(costs, [point.value for point in points], **style)
+
     for curve in panel.curves:
         # Index into all curves, so that a run has one colour in every panel.
-        cycle, index = divmod(all_curves.index(curve), len(COLOURS))
-        colour, style = COLOURS[index], LINE_STYLES[cycle % len(LINE_STYLES)]
-        costs = [panel.get_cost(curve, point) for point in curve.training]
-        losses = [point.loss for point in curve.training]
-        ax.plot(costs, losses, lw=1.6, label=curve.name, color=colour, linestyle=style)
-        costs = [panel.get_cost(curve, point) for point in curve.held_out]
-        losses = [point.loss for point in curve.held_out]
-        ax.plot(costs, losses, "o", color=colour, markeredgecolor="white", markersize=7)
-    totals = [panel.get_cost(curve, curve.training[-1]) for curve in panel.curves]
+        colour, style = _choose_style(all_curves.index(curve))
+        draw(curve, curve.training, lw=1.6, color=colour, linestyle=style)
+        # Without a training line to follow, the dots get a thin one of their own.
+        joint = "" if curve.training else style
+        draw(curve, curve.held_out, lw=0.6, color=colour, linestyle=joint, **DOT)
+        # A value that only training logs is marked where it is nearest to that step.
+        if (best := curve.best_step) is not None:
+            evaluated = [point for point in curve.held_out if point.step == best]
+            nearest = sorted(curve.training, key=lambda p: abs(p.step - best))
+            draw(curve, (evaluated or nearest)[:1], color=colour, **BEST_MARK)
+    totals = [panel.get_cost(curve, curve.points[-1]) for curve in panel.curves]
     if max(totals) >= LOG_SCALE_RATIO * min(totals):
         ax.set_xscale("log")
     else:
         ax.set_xlim(left=0)
         ax.locator_params(axis="x", nbins=5)  # Labels with units are wide.
     ax.xaxis.set_major_formatter(panel.formatter)
-    ax.set_xlabel(panel.label)
+    ax.set_xlabel(panel.label, parse_math=False)
 
 
 def plot_bars(bars: Mapping[str, float], label: str, unit: str, path: Path) -> None:
@@ -189,11 +214,12 @@ def plot_bars(bars: Mapping[str, float], label: str, unit: str, path: Path) -> N
         ax = figure.subplots()
         container = ax.barh(list(bars), list(bars.values()), color=COLOURS[0])
         ax.bar_label(container, fmt=EngFormatter(unit, places=1), padding=4)
+        ax.set_yticks(range(len(bars)), list(bars), parse_math=False)
         ax.invert_yaxis()
         ax.grid(visible=False, axis="y")
         ax.margins(x=0.12)  # for the numbers beside the bars
         ax.xaxis.set_major_formatter(EngFormatter(unit))
-        ax.set_xlabel(label)
+        ax.set_xlabel(label, parse_math=False)
         _save_figure(figure, path)
 
 
@@ -202,28 +228,3 @@ def _save_figure(figure: Figure, path: Path) -> None:
         figure.savefig(path)
     except (OSError, ValueError) as error:  # ValueError: an unknown suffix
         raise SetupError(f"{path} cannot be written: {format_reason(error)}") from error
-
-
-def read_curve(run_dir: Path) -> Curve:
-    """Reads the finite losses from a run directory's metrics log.
-
-    Raises:
-        SetupError: If the directory is not a run or has no training loss yet.
-    """
-    read_run_info(run_dir)  # Raises unless this is a run directory.
-    training: list[Point] = []
-    held_out: list[Point] = []
-    # Evaluation records have no byte counts, and inherit the latest training record's.
-    sent_bytes: dict[str, float] = {}
-    for record in read_records(RunDirectory(run_dir).metrics):
-        evaluation = record.get("evaluation")
-        if isinstance(evaluation, dict):
-            points, loss = held_out, evaluation.get("loss")
-        else:
-            points, loss = training, record.get("loss")
-            sent_bytes = record.get("sent_bytes", sent_bytes)
-        if is_number(loss) and is_number(record.get("seconds")):
-            points.append(Point(loss, record["step"], record["seconds"], sent_bytes))
-    if not training:
-        raise SetupError(f"{run_dir} has no loss yet: wait for its first steps")
-    return Curve(str(run_dir), training, held_out)

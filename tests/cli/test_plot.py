@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+import diamond
+from diamond.runtime.training.curves import Point, read_curve
 from diamond.runtime.training.run_directory import open_run
 
 
@@ -39,13 +41,73 @@ def test_runs_in_one_picture(call, folder, tmp_path):
 
 
 def test_each_point_has_its_cost(folder):
-    from diamond.runtime.training.plot import Point, read_curve
-
     curve = read_curve(folder)
     sent = {"pod": 0, "site": 30_000, "chip": 270_000}
     assert curve.training[-1] == Point(10 / 30, 30, 15.0, sent)
     assert curve.held_out == [Point(0.5, 30, 16.0, sent)]
     assert curve.find_sending_axis() == "site"
+
+
+SCORE = r"cost in $ or $\\"  # not valid as mathtext
+
+
+@pytest.fixture
+def kept(tmp_path):
+    """A run of a plugin's model, whose best evaluation is not saved yet."""
+    path = tmp_path / "_a$b$"
+    scheme = "model plugged { }\ntrain { keep = best(metric = score) }"
+    with open_run(path, "kept", steps=100) as run, run.metrics.open("w") as log:
+        for step, score in ((10, 0.5), (20, 0.8), (30, 0.7), (40, 0.9)):
+            evaluation = {"loss": 1 / step, "score": score, SCORE: -step}
+            for fields in ({"loss": 2 / step, "aux": 1}, {"evaluation": evaluation}):
+                print(json.dumps({"step": step, "seconds": step, **fields}), file=log)
+        for step in (20, 30):
+            directory = run.checkpoints / f"step-{step:08}"
+            directory.mkdir(parents=True)
+            manifest = json.dumps({"meta": {"scheme": scheme}})
+            (directory / "MANIFEST.json").write_text(manifest)
+    return path
+
+
+def test_any_metric_has_a_curve(kept, folder):
+    score, aux = read_curve(kept, "score"), read_curve(kept, "aux")
+    assert [point.value for point in score.held_out] == [0.5, 0.8, 0.7, 0.9]
+    assert (score.training, aux.held_out, len(aux.training)) == ([], [], 4)
+    assert (score.best_step, read_curve(folder).best_step) == (20, None)
+
+
+def test_a_metric_of_evaluations_is_drawn_with_its_best_step(
+    call, kept, folder, monkeypatch
+):
+    from matplotlib.figure import Figure
+
+    figures, save = [], Figure.savefig
+    monkeypatch.setattr(Figure, "savefig", lambda f, p: (figures.append(f), save(f, p)))
+    monkeypatch.chdir(kept.parent)
+    code, out, err = call("plot", folder, kept.name, "--metric", SCORE, "--to", "a.svg")
+    assert (code, out) == (0, "plotted 1 run in a.svg\n")
+    assert err == f"note: {folder} has no value of `{SCORE}`\n"
+    text = (kept.parent / "a.svg").read_text()
+    assert f">{SCORE} (dot: held out)<" in text
+    assert ">_a$b$ (best: step 20)<" in text
+    [star] = [line for line in figures[0].axes[0].lines if line.get_marker() == "*"]
+    assert star.get_xydata().tolist() == [[20, -20]]
+
+
+def test_an_unknown_metric_lists_the_known_ones(call, kept, tmp_path):
+    code, _, err = call("plot", kept, "--metric", "step", "--to", tmp_path / "a.png")
+    assert code == 2
+    assert f"their metrics are `loss`, `aux`, `score` and `{SCORE}`" in err
+
+
+@pytest.mark.slow
+def test_the_marked_step_is_the_one_that_is_exported(tmp_path):
+    keep = diamond.Best(metric="loss", better="higher")
+    train = diamond.Train(steps=3, evaluate=1, keep=keep)
+    scheme = diamond.Scheme("a", diamond.Mlp(width=8), diamond.Digits(batch=32), train)
+    diamond.run(scheme, tmp_path / "run")
+    exported = diamond.export(tmp_path / "run", tmp_path / "a.safetensors")
+    assert read_curve(tmp_path / "run", "accuracy").best_step == exported == 1
 
 
 def test_what_cannot_be_drawn(call, folder, tmp_path):

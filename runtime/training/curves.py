@@ -1,0 +1,138 @@
+"""Reads the curve of one metric from a run directory, for `diamondc plot`.
+
+Like `status.py`, this takes no lock and does not import JAX.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.emit import parse_term
+from diamond.dsl.syntax.parser import parse
+from diamond.dsl.syntax.tree import Block, Setting
+from diamond.dsl.vocabulary.evaluation import Best
+from diamond.runtime import files
+from diamond.runtime.failures import SetupError
+from diamond.runtime.training.evaluations import find_best_step
+from diamond.runtime.training.metrics import (
+    Record,
+    extract_evaluations,
+    is_number,
+    is_saved,
+    read_records,
+)
+from diamond.runtime.training.run_directory import RunDirectory
+from diamond.runtime.training.status import MAX_MANIFEST_BYTES, read_run_info
+from diamond.runtime.untrusted_json import check_type, parse_json
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """A logged value and the cumulative cost of reaching it.
+
+    Attributes:
+        value: The metric, in training or on held-out data.
+        step: Steps taken.
+        seconds: Wall-clock time, summed over restarts.
+        sent_bytes: Bytes sent per device, keyed by mesh axis, outermost first.
+    """
+
+    value: float
+    step: int
+    seconds: float
+    sent_bytes: dict[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """The finite values of one metric in a run.
+
+    Attributes:
+        name: The run's directory.
+        training: Values logged while training.
+        held_out: Values of evaluations.
+        best_step: The step whose checkpoint `keep` selects, or None.
+        metrics: Names of all metrics of which the run has a finite value.
+    """
+
+    name: str
+    training: list[Point]
+    held_out: list[Point]
+    best_step: int | None
+    metrics: tuple[str, ...]
+
+    @property
+    def points(self) -> list[Point]:
+        """The training and held-out points together, in the order of their steps."""
+        return sorted(self.training + self.held_out, key=lambda point: point.step)
+
+    def find_sending_axis(self) -> str | None:
+        """Returns the outermost mesh axis with any traffic, or None."""
+        sent_bytes = self.points[-1].sent_bytes
+        return next((axis for axis, num_bytes in sent_bytes.items() if num_bytes), None)
+
+
+def read_curve(run_dir: Path, metric: str = "loss") -> Curve:
+    """Reads a metric from a run's log. The curve is empty if the run lacks it.
+
+    Raises:
+        SetupError: If the directory is not a run or has logged no value yet.
+    """
+    read_run_info(run_dir)  # Raises unless this is a run directory.
+    run = RunDirectory(run_dir)
+    records = read_records(run.metrics)
+    training: list[Point] = []
+    held_out: list[Point] = []
+    names: dict[str, None] = {}
+    # Evaluation records have no byte counts, and inherit the latest training record's.
+    sent_bytes: dict[str, float] = {}
+    for record in records:
+        if isinstance(record.get("evaluation"), dict):
+            points, values = held_out, record["evaluation"]
+        elif "loss" in record:
+            points = training
+            values = {k: v for k, v in record.items() if k not in ("step", "seconds")}
+            sent_bytes = record.get("sent_bytes", sent_bytes)
+        else:
+            continue
+        if not is_number(seconds := record.get("seconds")):
+            continue
+        names |= dict.fromkeys(name for name in values if is_number(values[name]))
+        if is_number(value := values.get(metric)):
+            points.append(Point(value, record["step"], seconds, sent_bytes))
+    if not names:
+        raise SetupError(f"{run_dir} has no loss yet: wait for its first steps")
+    best_step = _find_kept_step(run, records)
+    return Curve(str(run_dir), training, held_out, best_step, tuple(names))
+
+
+def _find_kept_step(run: RunDirectory, records: list[Record]) -> int | None:
+    """Returns the step that `export` takes by `keep`, without verifying checkpoints."""
+    steps = run.list_saved_steps()
+    keep = _read_keep(run, steps[-1]) if steps else None
+    if keep is None:
+        return None
+    saved = [record for record in records if is_saved(record, steps[-1])]
+    return find_best_step(extract_evaluations(saved), keep, steps)
+
+
+def _read_keep(run: RunDirectory, step: int) -> Best | None:
+    """Returns the `keep` of a checkpoint's scheme, if it has one and can be read."""
+    directory = run.checkpoints / f"step-{step:08}"
+    try:
+        data = files.read_regular(directory, "MANIFEST.json", MAX_MANIFEST_BYTES)
+        text = check_type(str, parse_json(data)["meta"]["scheme"])
+        # Only this clause is checked, since the others may need the run's plugins.
+        file, _ = parse(Source("scheme", text))
+        spans = [
+            setting.value.span
+            for block in (file.items if file else ())
+            if isinstance(block, Block) and block.word.text == "train"
+            for setting in block.statements
+            if isinstance(setting, Setting) and setting.name.text == "keep"
+        ]
+        keep = parse_term("keep", text[spans[0].start : spans[0].stop])
+    except (OSError, ValueError, LookupError, TypeError, SchemeError):
+        return None
+    return keep if isinstance(keep, Best) else None
