@@ -1,13 +1,16 @@
 """How fast a large table is read in shuffled batches, and how much memory it takes.
 
 It is no part of `make bench`, since it writes a gigabyte. Run it by itself:
-`python -m benchmarks.table_speed`.
+`python -m benchmarks.table_speed`. With `--against PYTHON`, it instead compares this
+version with the one that another interpreter has installed.
 """
 
 import argparse
+import functools
 import os
 import platform
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -16,14 +19,36 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.csv
 import pyarrow.parquet as pq
 
+from benchmarks.interleave import compared
 from diamond.dsl.vocabulary import MeanSquaredError, Table
 from diamond.runtime.data import Dataset, Prefetcher, open_data
 
 COLUMNS, ROWS_PER_GROUP, ROWS_PER_FILE, NUM_FILES = 20, 50_000, 1_000_000, 12
 TERM = Table(files="*.parquet", target="y", batch=1024)
 STEP = 0.01  # seconds
+# Stays alive between measurements, so that they leave out the imports.
+WORKER = """
+import pathlib, sys, time
+from diamond.dsl.vocabulary import MeanSquaredError, Table
+from diamond.runtime.data import open_data
+for line in sys.stdin:
+    start = time.process_time()
+    table = Table(line.strip(), "y", 1024, categories=("c",), scale="standard")
+    data = open_data(table, pathlib.Path(), loss=MeanSquaredError())
+    for step in range(200):
+        data.batch_at(step)
+    print(time.process_time() - start, flush=True)
+"""
+# name -> (pattern, whether the cache in `.diamond` is kept)
+COMPARED = {
+    "Parquet, in memory": ("0.parquet", False),
+    "Parquet, streamed": ("*.parquet", True),
+    "CSV, first start": ("0.csv", False),
+    "CSV, later start": ("0.csv", True),
+}
 
 
 def write_tables(folder: Path, gigabytes: float) -> float:
@@ -109,11 +134,51 @@ def _peak_memory() -> float:
     return int(line) / 1000
 
 
+def compare_versions(folder: Path, python: str, num_rows: int = 400_000) -> None:
+    """Prints the ratio of our processor time to that of the version in `python`."""
+    random = np.random.default_rng(0)
+    names = [*(f"x{column}" for column in range(COLUMNS)), "y"]
+    columns = {name: random.normal(size=num_rows).astype(np.float32) for name in names}
+    table = pa.table(columns | {"c": random.choice(list("abcdefgh"), num_rows)})
+    options = pyarrow.csv.WriteOptions(quoting_style="none")
+    pyarrow.csv.write_csv(table, folder / "0.csv", options)
+    pq.write_table(table, folder / "0.parquet", row_group_size=ROWS_PER_GROUP)
+    for number in range(1, 5):
+        (folder / f"{number}.parquet").hardlink_to(folder / "0.parquet")
+
+    def start(python: str) -> subprocess.Popen[str]:
+        command = [Path(python).absolute(), "-c", WORKER]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        return subprocess.Popen(command, cwd=folder, text=True, **pipes)
+
+    def measure(worker: subprocess.Popen[str], pattern: str, is_cached: bool) -> float:
+        # Versions may store different things under one name, so each has its cache.
+        cache, own = folder / ".diamond", folder / f".diamond-{worker.pid}"
+        if not is_cached:
+            shutil.rmtree(own, ignore_errors=True)
+        own.mkdir(exist_ok=True)
+        own.rename(cache)
+        print(pattern, file=worker.stdin, flush=True)
+        seconds = float(worker.stdout.readline())
+        cache.rename(own)
+        return seconds
+
+    with start(sys.executable) as ours, start(python) as theirs:
+        for name, case in COMPARED.items():
+            runs = (functools.partial(measure, each, *case) for each in (ours, theirs))
+            ratio = compared(*runs, pairs=11)
+            print(
+                f"{name}: {ratio.median:.2f} ({ratio.low:.2f} to {ratio.high:.2f}), "
+                f"{ratio.ours:.2f} s against {ratio.theirs:.2f} s"
+            )
+
+
 def main() -> None:
     """Prints hardware, versions and the four measurements."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--gigabytes", type=float, default=50)
     parser.add_argument("--memory-of", type=Path)
+    parser.add_argument("--against", metavar="PYTHON")
     arguments = parser.parse_args()
     if arguments.memory_of:
         measure_memory(arguments.memory_of)
@@ -124,6 +189,9 @@ def main() -> None:
     )
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
+        if arguments.against:
+            compare_versions(folder, arguments.against)
+            return
         size = write_tables(folder, arguments.gigabytes)
         print(f"{size:.1f} GB in {len(list(folder.iterdir()))} files")
         print(f"{measure_rate(folder) / 1e6:.2f} M rows a second of processor time")
