@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from diamond.compiler.program.certify import Certificate as Certificate
     from diamond.compiler.program.certify import CertificateError as CertificateError
     from diamond.compiler.program.program import Program as Program
+    from diamond.compiler.step.mean import Mean as Mean
     from diamond.compiler.step.state import State as State
-    from diamond.compiler.step.task import Mean as Mean
     from diamond.compiler.step.task import gather_batch as gather_batch
     from diamond.dsl.check.include import preset as preset
     from diamond.dsl.diagnostics.diagnostic import Diagnostic as Diagnostic
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary import *
     from diamond.dsl.vocabulary.hugging_face import read_transformer as read_transformer
     from diamond.dsl.vocabulary.scheme import student_of as student_of
+    from diamond.runtime.data.user_arrays import Padded as Padded
     from diamond.runtime.data.user_data import dataset as dataset
     from diamond.runtime.training.result import TrainingResult as TrainingResult
     from diamond.runtime.training.tensorboard import tensorboard as tensorboard
@@ -49,12 +50,14 @@ _EXPORTS = {
     "api": ["compile", "load", "open_data", "restore", "run"],
     "compiler.program.certify": ["Certificate", "CertificateError"],
     "compiler.program.program": ["Program"],
+    "compiler.step.mean": ["Mean"],
     "compiler.step.state": ["State"],
-    "compiler.step.task": ["Mean", "gather_batch"],
+    "compiler.step.task": ["gather_batch"],
     "dsl.check.include": ["preset"],
     "dsl.diagnostics.diagnostic": ["Diagnostic", "SchemeError"],
     "dsl.plugins": ["data", "loss", "model"],
     "dsl.vocabulary.hugging_face": ["read_transformer"],
+    "runtime.data.user_arrays": ["Padded"],
     "runtime.data.user_data": ["dataset"],
     "runtime.training.result": ["TrainingResult"],
     "runtime.training.tensorboard": ["tensorboard"],

@@ -20,6 +20,7 @@ from flax import nnx
 
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
+from diamond.compiler.step.batch_tree import flatten_batch, make_template
 from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
@@ -31,6 +32,7 @@ from diamond.runtime.data.dataset import pass_warnings
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
+from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.files import to_local_path
 from diamond.runtime.processes import ALONE, Peers
@@ -71,13 +73,15 @@ def load(path: str | Path, overrides: str | Sequence[str] = ()) -> Scheme:
 def compile(
     scheme: Scheme,
     model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | None = None,
-    loss: Callable[[Any, Mapping[str, jax.Array]], Any] | None = None,
+    loss: Callable[[Any, Any], Any] | None = None,
     optimizer: optax.GradientTransformation | None = None,
     devices: Sequence[jax.Device] | None = None,
     *,
-    batch: Mapping[str, Any] | None = None,
+    batch: Any = None,
     root: str | Path = ".",
     overlap: bool = False,
+    metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
+    forward: Callable[[Any, Any], Any] | None = None,
 ) -> Program:
     """Compiles a scheme into a training program for a device mesh.
 
@@ -86,19 +90,25 @@ def compile(
         model: An nnx module or a function `rngs -> module`. Defaults to the scheme's
             model.
         loss: A function `(model, batch) -> loss` or `-> (loss, aux)`, where `aux` is a
-            dict of numbers to log. The loss should be a mean over examples, or a
-            `diamond.Mean` of a sum and its divisor. Any other scalar depends on how the
-            batch is sharded and triggers a warning. Defaults to the scheme's loss.
+            dict of numbers or means to log. The loss should be a mean over examples, a
+            `diamond.Mean` of a sum and its divisor, or a weighted sum of these. Any
+            other scalar depends on how the batch is sharded and triggers a warning.
+            Defaults to the scheme's loss.
         optimizer: An optax transformation. Defaults to the scheme's optimizer.
         devices: Devices to build the mesh from. Defaults to `jax.devices()`.
-        batch: An example global batch, as arrays or `jax.ShapeDtypeStruct`s of shape
-            `[batch, ...]`. Required if the scheme has no `data`. Real values allow a
-            more reliable check of a custom `loss`.
+        batch: An example global batch, as any tree of arrays or
+            `jax.ShapeDtypeStruct`s of shape `[batch, ...]`. Required if the scheme has
+            no `data`. Real values allow a more reliable check of a custom `loss`.
         root: Directory that the scheme's file paths are relative to.
         overlap: Run delayed communication (`pipelined`, `local(delay = ...)`)
             concurrently with the following steps. This needs twice as many devices:
             each process reserves its second half for communication. Intended for CPUs,
             since XLA already overlaps communication on GPUs.
+        metrics: Functions `(outputs, batch) -> number` by name, which evaluations call
+            once, with NumPy arrays of all examples. `outputs` is what the model returns
+            when the loss first calls it.
+        forward: A function `(model, batch) -> outputs` for the metrics, if the loss
+            calls only methods or parts of the model, or if they need other outputs.
 
     Returns:
         A `Program` with `init(key) -> state` and
@@ -136,11 +146,15 @@ def compile(
     _issue_warnings(verify_scheme(scheme))
     read_batch: Callable[[], Mapping[str, Any]] | None
     if batch is not None:
-        data = None
-        shapes = infer_batch_shapes(batch)
-        read_batch = (lambda: batch) if all(map(_is_readable, batch.values())) else None
+        data, template = None, make_template(batch)
+        arrays = flatten_batch(template, batch)
+        shapes = infer_batch_shapes(arrays)
+        is_readable = all(map(_is_readable, arrays.values()))
+        read_batch = (lambda: arrays) if is_readable else None
     elif scheme.data is not None:
-        data = open_data(scheme, root)
+        data, template = flatten_dataset(
+            open_data(scheme, root), scheme.train.precision
+        )
         shapes = data.example_shapes()
         read_batch = functools.partial(data.batch_at, 0)
     else:
@@ -149,8 +163,10 @@ def compile(
         )
     # Lengths in epochs can only be converted to steps once the dataset size is known.
     scheme = convert_epochs(scheme, data)
-    user_parts = UserParts(model, loss, optimizer).with_plugins(scheme)
-    task = user_parts.make_task(scheme, data, shapes, read_batch)
+    user_parts = UserParts(model, loss, optimizer, metrics, forward).with_plugins(
+        scheme
+    )
+    task = user_parts.make_task(scheme, data, shapes, read_batch, template)
     task = start_from_weights(task, scheme, root)
     return build_program(scheme, task, shapes, devices, overlap=overlap)
 
@@ -192,12 +208,14 @@ def run(
     engine: str = "mesh",
     *,
     model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | None = None,
-    loss: Callable[[Any, Mapping[str, jax.Array]], Any] | None = None,
+    loss: Callable[[Any, Any], Any] | None = None,
     optimizer: optax.GradientTransformation | None = None,
     data: Dataset | None = None,
     progress: bool = True,
     change: bool = False,
     log: MetricsCallback | None = None,
+    metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
+    forward: Callable[[Any, Any], Any] | None = None,
 ) -> TrainingResult:
     """Trains a scheme, resuming from the latest checkpoint in `out` if there is one.
 
@@ -228,6 +246,9 @@ def run(
             the result of `diamond.tensorboard`. Process 0 calls it for each line of
             `metrics.jsonl`, with keys such as `loss`, `evaluation/accuracy` and
             `sent_bytes/site`. An exception from the callback ends the run.
+        metrics: Own metrics of the held-out data, which `keep` and `stop` can name; see
+            `compile`. They are tried once before the first step.
+        forward: Computes the outputs for the metrics; see `compile`.
 
     Returns:
         A result with the run's metrics. Its `load_model()` returns the trained model.
@@ -267,7 +288,7 @@ def run(
         root,
         engine=engine,
         peers=peers,
-        user_parts=UserParts(model, loss, optimizer),
+        user_parts=UserParts(model, loss, optimizer, metrics, forward),
         user_data=data,
         note=reporter.note,
         run_dir=out,

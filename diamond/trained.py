@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from flax import nnx
-from numpy.typing import ArrayLike, NDArray
 
 from diamond.runtime.files import to_local_path
 from diamond.runtime.inference.export import export_weights
@@ -59,11 +58,12 @@ def export(
 
 def predict(
     out: str | Path,
-    inputs: str | Path | Sequence[str | Path] | ArrayLike,
+    inputs: Any,
     *,
     model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | None = None,
     ids: str | Sequence[str] = (),
-) -> dict[str, NDArray[Any]]:
+    forward: Callable[[Any, Any], Any] | None = None,
+) -> dict[str, Any]:
     """Applies a run's trained model to new examples.
 
     Categories that training never saw and skipped files are reported on stderr.
@@ -73,14 +73,19 @@ def predict(
         inputs: Examples in the format the run was trained on: an image directory, a
             list of image paths or a table file, preprocessed as in training. An array
             or a `.npy` or `.npz` file also works. Pixels must be uint8 or in `[0, 1]`.
+            For a user-defined model: arrays or a dataset as `diamond.dataset` took
+            them, with or without targets. They are padded as in training, and passed to
+            the model as the loss passed them, or else by the names of its arguments.
         model: The user-defined model, if the run was trained with one.
         ids: Columns of a table to return as text, each under its own name.
+        forward: A function `(model, batch) -> outputs` to apply instead of the model.
 
     Returns:
         A dict of arrays with one row per example: `classes` and `probabilities` for a
-        classifier, or `predictions` for regression or a user-defined loss. For images,
-        `files` holds the paths. If the classes are named, `names` labels the columns of
-        `probabilities`.
+        classifier, or `predictions` for regression or a user-defined loss, in the
+        structure that the model returns. For images, `files` holds the paths. If the
+        classes are named, `names` labels the columns of `probabilities`. The members of
+        an ensemble are averaged.
 
     Raises:
         diamond.runtime.failures.Failure: If `out` contains no run, or the examples do
@@ -105,6 +110,7 @@ def predict(
         model,
         ids=[ids] if isinstance(ids, str) else ids,
         log=lambda text: print(text, file=sys.stderr),
+        forward=forward,
     )
 
 

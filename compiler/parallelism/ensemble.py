@@ -37,6 +37,7 @@ knowledge in a neural network", arXiv 1503.02531, 2015.
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -59,12 +60,12 @@ def find_ensemble_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     return None
 
 
-def average_predictions(outputs: jax.Array, are_logits: bool) -> jax.Array:
+def average_predictions(outputs: Any, are_logits: bool) -> Any:
     """Averages the members' predictions.
 
     Args:
-        outputs: Logits `[members, examples, ..., classes]`, or regression outputs
-            `[members, examples, ...]`.
+        outputs: Logits `[members, examples, ..., classes]`, or a tree of other
+            outputs `[members, examples, ...]`.
         are_logits: Whether to average in probability space.
 
     Returns:
@@ -77,7 +78,11 @@ def average_predictions(outputs: jax.Array, are_logits: bool) -> jax.Array:
         [0.7, 0.3]
     """
     if not are_logits:
-        return jnp.mean(outputs, axis=0)
+        # Masks and indices have no mean, and are taken from the first member.
+        return jax.tree.map(
+            lambda x: x.mean(0) if jnp.issubdtype(x.dtype, jnp.floating) else x[0],
+            outputs,
+        )
     log_probs = jax.nn.log_softmax(outputs, axis=-1)
     # Averaging in log space keeps small probabilities from underflowing.
     log_sum = jax.nn.logsumexp(log_probs, axis=0)

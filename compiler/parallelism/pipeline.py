@@ -81,7 +81,7 @@ def count_microbatches(axes: Sequence[MeshAxis]) -> int:
 
 def pipeline_value_and_grad(
     axis: MeshAxis, parts: PipelineParts, grad_scale: float = 1.0
-) -> Callable[[Any, Any, Any], tuple[jax.Array, Any, Any]]:
+) -> Callable[[Any, Any, Any], tuple[Any, Any, Any]]:
     """Builds the pipelined equivalent of `jax.value_and_grad` for a model's loss.
 
     Args:
@@ -90,7 +90,7 @@ def pipeline_value_and_grad(
         grad_scale: Factor applied to the gradients but not to the returned loss.
 
     Returns:
-        A function `(params, variables, batch) -> (mean loss, gradients, variables)` to
+        A function `(params, variables, batch) -> (metrics, gradients, variables)` to
         run inside `shard_map`. `params["blocks"]` holds only this stage's blocks.
         `variables` is the replicated non-parameter state of the full model, or None.
     """
@@ -99,9 +99,7 @@ def pipeline_value_and_grad(
     table = make_table(axis.strategy, axis.size)
     slots = assign_slots(table)
 
-    def value_and_grad(
-        params: Any, variables: Any, batch: Any
-    ) -> tuple[jax.Array, Any, Any]:
+    def value_and_grad(params: Any, variables: Any, batch: Any) -> tuple[Any, Any, Any]:
         """Runs this device's stage through all ticks of the schedule."""
         if variables is not None and table.splits_backward:
             raise ValueError(
@@ -124,10 +122,10 @@ def pipeline_value_and_grad(
             run_tick = functools.partial(_run_tick, group, stage, ticks)
             carry, _ = jax.lax.scan(run_tick, carry, ticks.rows)
 
-        loss, end_grads = group.sum((carry.sums.loss, carry.sums.end_grads))
+        metrics, end_grads = group.sum((carry.sums.metrics, carry.sums.end_grads))
         if variables is not None:
             variables = _merge_variables(group, variables, local_vars, carry.variables)
-        return loss, {**end_grads, BLOCKS: carry.sums.block_grads}, variables
+        return metrics, {**end_grads, BLOCKS: carry.sums.block_grads}, variables
 
     return value_and_grad
 

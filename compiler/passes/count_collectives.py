@@ -78,21 +78,24 @@ def count_collectives(
     axes, tensors = plan.axes, plan.tensors
     # Replicas only communicate inside the loss to sum loss weights, compute batch
     # statistics or gather examples.
-    is_local = (
-        task.weighted_loss is None and task.variables is None and not task.gathers_batch
-    )
+    has_weights = task.weighted_loss is not None or task.logs_means
+    is_local = not has_weights and task.variables is None and not task.gathers_batch
     if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
         return ()
     clip_collectives = [] if plan.clip is None else _trace_clipping(plan, plan.clip)
     partition = find_partition(axes, tensors, task)
+    placeholders: tuple[StrategyTraffic, ...] = ()
     if partition is not None:
-        # XLA's SPMD partitioner inserts the collectives during compilation, so there is
-        # nothing to count here.
+        # XLA's SPMD partitioner inserts the collectives of its axis during compilation,
+        # so only the weights that the other axes sum can be counted here.
         _check_partitioned_loss(task, partition.axis)
-        placeholder = StrategyTraffic(
-            partition.name, partition.axis, by_partitioner=True
+        placeholders = (
+            StrategyTraffic(partition.name, partition.axis, by_partitioner=True),
         )
-        return (placeholder, *_group_traffic(plan, clip_collectives))
+        if not has_weights:
+            return (*placeholders, *_group_traffic(plan, clip_collectives))
+        axes = tuple(axis for axis in axes if axis.name != partition.axis)
+        param_shapes = task.abstract_params()
     model = ShardedModel(
         axes, tensors, task, plan.accumulate, plan.remat, plan.precision, plan.seed
     )
@@ -114,17 +117,12 @@ def count_collectives(
         return loss, used_gradients, residuals, stored_params, variables
 
     collectives = _trace_collectives(plan, step, param_shapes, variables, batch_shapes)
-    return _group_traffic(plan, collectives + clip_collectives)
+    return (*placeholders, *_group_traffic(plan, collectives + clip_collectives))
 
 
 def _check_partitioned_loss(task: Task, axis: str) -> None:
     """Rejects a loss with explicit collectives if XLA partitions the model."""
     cause = f"`tensor over {axis}` shards a user-defined model with"
-    if task.weighted_loss is not None:
-        raise ValueError(
-            f"{cause} XLA's partitioner, which cannot sum the weights of a "
-            "`diamond.Mean`: return a mean over examples, or use `zero`"
-        )
     if task.gathers_batch:
         raise ValueError(
             f"{cause} XLA's partitioner, which does not support "

@@ -16,14 +16,6 @@ from jax.sharding import Sharding
 from diamond.compiler.step.task import BatchShapes
 
 
-def check_batch_keys(batch: Mapping[str, Any], shapes: BatchShapes) -> None:
-    """Raises `ValueError` unless `batch` and `shapes` have the same keys."""
-    if set(batch) != set(shapes):
-        raise ValueError(
-            f"the batch has {sorted(batch)}, but the program expects {sorted(shapes)}"
-        )
-
-
 def check_batch(batch: Mapping[str, Any], shapes: BatchShapes, rows: slice) -> None:
     """Checks a batch against the shapes that a program was compiled for.
 
@@ -33,9 +25,8 @@ def check_batch(batch: Mapping[str, Any], shapes: BatchShapes, rows: slice) -> N
         rows: The rows of the global batch that are local to this process.
 
     Raises:
-        ValueError: If an array is missing, unexpected, or has the wrong shape.
+        ValueError: If an array has the wrong shape.
     """
-    check_batch_keys(batch, shapes)
     for name, expected in shapes.items():
         local_shape = (rows.stop - rows.start, *expected.shape[1:])
         if np.shape(batch[name]) not in (expected.shape, local_shape):
@@ -61,7 +52,8 @@ def put_batch(
     """Casts a batch to the dtypes in `shapes` and transfers it to the devices.
 
     Raises:
-        ValueError: If a cast violates NumPy's `same_kind` rule, e.g. float to int.
+        ValueError: If a cast violates NumPy's `same_kind` rule, e.g. float to int,
+            or the type cannot hold a value.
     """
     arrays = {}
     for name, expected in shapes.items():
@@ -74,9 +66,47 @@ def put_batch(
                     f"`{name}` of the batch has type {dtype}, but the program was "
                     f"compiled for {expected.dtype}"
                 )
-            array = np.asarray(array).astype(expected.dtype)
+            array = cast_exactly(array, expected.dtype, f"`{name}` of the batch")
+        elif not isinstance(array, jax.Array):
+            array = np.asarray(array)  # e.g. a list, or a tensor of PyTorch
         arrays[name] = put_global_array(array, expected.shape, shardings[name])
     return arrays
+
+
+def cast_exactly(array: Any, dtype: Any, name: str) -> Any:
+    """Casts an array, changing no value except by rounding to the nearest float.
+
+    Raises:
+        ValueError: If `dtype` cannot hold a value. The message begins with `name`.
+
+    Example:
+        >>> cast_exactly(np.array([2**40]), np.int32, "`time`")
+        Traceback (most recent call last):
+        ValueError: `time` has the value 1099511627776, which int32 cannot hold: ...
+    """
+    array = np.asarray(array)
+    if np.can_cast(array.dtype, dtype):
+        return array.astype(dtype, copy=False)
+    with np.errstate(over="ignore", invalid="ignore"):
+        result = array.astype(dtype)
+    if jax.numpy.issubdtype(dtype, np.inexact):
+        is_changed = np.isinf(result)
+        if is_changed.any():
+            is_changed &= np.isfinite(array)
+    else:
+        is_changed = result != array
+    if not is_changed.any():
+        return result
+    advice = "give all examples of it the same type"
+    if jax.dtypes.canonicalize_dtype(array.dtype) == dtype:
+        advice = (
+            "subtract an offset or scale it, or leave it out; for 64 bits, call "
+            '`jax.config.update("jax_enable_x64", True)` first'
+        )
+    raise ValueError(
+        f"{name} has the value {array[is_changed][0]}, which {result.dtype} cannot "
+        f"hold: {advice}"
+    )
 
 
 def pad_examples(array: Any, num_examples: int) -> np.ndarray:

@@ -7,7 +7,7 @@ state. A "member" is one replica, or one model of an ensemble.
 """
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -31,21 +31,17 @@ from diamond.compiler.plan.plan import (
     find_starting_exchanges,
     list_step_variants,
 )
-from diamond.compiler.program.batches import (
-    check_batch,
-    check_batch_keys,
-    count_examples,
-    find_local_rows,
-    pad_examples,
-    put_batch,
-)
+from diamond.compiler.program.batches import check_batch, find_local_rows, put_batch
 from diamond.compiler.program.certify import Certificate, certify
 from diamond.compiler.program.estimates import add_activation_memory, add_flops
+from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.explain import explain
 from diamond.compiler.program.interruptions import describe_interruptions
-from diamond.compiler.step.state import State, StateArrays
-from diamond.compiler.step.task import PREDICTED, Params, Task
+from diamond.compiler.program.restored_state import place_state
+from diamond.compiler.step.batch_tree import flatten_batch
+from diamond.compiler.step.state import State
+from diamond.compiler.step.task import Params, Task
 from diamond.dsl.legality.timeline import iter_active_strategies
 from diamond.dsl.vocabulary import Pipeline, Scheme
 
@@ -94,15 +90,15 @@ class Program:
         average = None if averager is None else averager.init(arrays.params)
         return State(np.asarray(0, np.int32), *arrays, average)
 
-    def step(
-        self, state: State, batch: Mapping[str, Any]
-    ) -> tuple[State, dict[str, jax.Array]]:
+    def step(self, state: State, batch: Any) -> tuple[State, dict[str, jax.Array]]:
         """Dispatches one training step, compiling it on first use.
 
         Args:
-            state: Current training state. Its buffers are donated.
-            batch: Arrays whose leading dim is the global batch size, or the result of
-                `shard`. In a multi-process run, a process may pass only its `rows`.
+            state: Current training state. Its buffers are donated, unless they are
+                NumPy arrays.
+            batch: A tree of arrays whose leading dim is the global batch size, or the
+                result of `shard`. In a multi-process run, a process may pass only its
+                `rows`.
 
         Returns:
             The next state and a dict of metrics: `loss`, and any `aux` values of a
@@ -113,10 +109,10 @@ class Program:
             ValueError: If the batch does not match the compiled shapes and dtypes, or
                 `state` has already been donated.
         """
+        state = self._place(state)
         # The step is a NumPy value, so reading it never waits for a device.
         step = int(state.step)
         arrays = state.arrays
-        _check_not_donated(arrays)
         device_batch = batch if isinstance(batch, ShardedBatch) else self.shard(batch)
         due = find_due_exchanges(self.plan, step)
         while len(self._steps_in_flight) >= MAX_STEPS_IN_FLIGHT:
@@ -132,13 +128,23 @@ class Program:
             average = self.executables.average.update(average, arrays.params, step + 1)
         return State(np.asarray(step + 1, np.int32), *arrays, average), metrics
 
-    def shard(self, batch: Mapping[str, Any]) -> ShardedBatch:
+    def _place(self, state: State) -> State:
+        return place_state(state, lambda: self.abstract_state)
+
+    def _flatten(self, batch: Any, subject: str) -> dict[str, Any]:
+        template = self.task.batch_template
+        if template is None:
+            template = {name: name for name in self.executables.batch_shapes}
+        return flatten_batch(template, batch, subject)
+
+    def shard(self, batch: Any) -> ShardedBatch:
         """Transfers a batch to the devices, e.g. to prefetch it for `step`.
 
         Raises:
             ValueError: If an array is missing or unexpected, has the wrong shape, or
                 cannot be cast to the compiled dtype under NumPy's `same_kind` rule.
         """
+        batch = self._flatten(batch, "the batch")
         check_batch(batch, self.executables.batch_shapes, self.rows)
         sequence = find_model_axes(self.plan.axes).sequence
         if sequence is not None and sequence.method == "ring":
@@ -203,8 +209,7 @@ class Program:
         return accept_old_keys(exported, stackings)
 
     def _average_replicas(self, state: State) -> Params:
-        _check_not_donated(state.params)
-        return self.executables.consolidate(state)
+        return self.executables.consolidate(self._place(state))
 
     def local_params(self, state: State) -> Params:
         """Returns the replica-averaged parameters and variables as NumPy arrays.
@@ -248,7 +253,7 @@ class Program:
             state: Training state to read.
             member: Index of the replica, row-major over the replica axes.
         """
-        _check_not_donated(state.params)
+        state = self._place(state)
         replica_axes = [axis for axis in self.plan.axes if axis.holds_replicas]
         ranks = np.unravel_index(member, [axis.size for axis in replica_axes])
         pairs = zip(ranks, replica_axes, strict=True)
@@ -256,74 +261,36 @@ class Program:
         index = tuple(int(rank) for rank, axis in pairs if axis.is_loose)
         return jax.tree.map(lambda leaf: np.asarray(leaf)[index], state.params)
 
-    def evaluate(self, state: State, data: Mapping[str, Any]) -> dict[str, float]:
+    def evaluate(self, state: State, data: Any) -> dict[str, float]:
         """Computes the task's metrics for the replica-averaged model.
 
         Args:
             state: Training state to evaluate.
-            data: Arrays with the same keys as a batch and any number of examples.
+            data: Arrays in the structure of a batch, with any number of examples.
 
         Raises:
-            ValueError: If the arrays are empty or differ in length, or if the loss
-                couples examples and their number is not a multiple of the batch size.
+            ValueError: If the arrays are empty, differ in length, or have examples of
+                other shapes than a batch.
         """
         return self.evaluate_parts(state, data, ())[0]
 
     def evaluate_parts(
-        self, state: State, data: Mapping[str, Any], parts: Sequence[Any]
+        self, state: State, data: Any, parts: Sequence[Any]
     ) -> list[dict[str, float]]:
         """Like `evaluate`, but also reports metrics for subsets of the examples.
 
         Args:
             state: Training state to evaluate.
-            data: Arrays with the same keys as a batch and any number of examples.
+            data: Arrays in the structure of a batch, with any number of examples.
             parts: A non-empty array of example indices for each subset.
 
         Returns:
             The overall metrics, followed by one dict per subset. Subsets include only
             the metrics that are means over examples.
         """
-        metrics = self._measure_examples(state, data)
-        predictions = metrics.pop(PREDICTED, None)
-
-        def report(rows: Any) -> dict[str, float]:
-            means = {key: x[rows].mean(dtype=np.float64) for key, x in metrics.items()}
-            return self.task.report({key: float(x) for key, x in means.items()})
-
-        overall = report(slice(None))
-        # Metrics that are not per-example means need all predictions at once.
-        if self.task.score is not None:
-            targets = np.asarray(data["y"])
-            overall = overall | self.task.score(predictions, targets, overall["loss"])
-        return [overall, *(report(rows) for rows in parts)]
-
-    def _measure_examples(
-        self, state: State, data: Mapping[str, Any]
-    ) -> dict[str, np.ndarray]:
-        """Evaluates `data` batch by batch, and returns each metric per example."""
-        shapes = self.executables.batch_shapes
-        check_batch_keys(data, shapes)
-        num_examples = count_examples(data)
+        arrays = self._flatten(data, "the batch")
         params = self._average_replicas(state)
-        batch_size = self.plan.batch
-        if self.task.is_joint and num_examples % batch_size:
-            suggestion = max(1, num_examples // batch_size) * batch_size
-            raise ValueError(
-                "the loss of a batch is not the mean of its examples' losses, so "
-                f"evaluation needs full batches of {batch_size}, not {num_examples} "
-                f"examples: pass {suggestion}, or return `diamond.Mean(sum, weight)`"
-            )
-        chunks: dict[str, list[np.ndarray]] = {}
-        for start in range(0, num_examples, batch_size):
-            rows = slice(start, start + batch_size)
-            # Pad the last batch to the compiled shape, and trim its results below.
-            batch = {key: pad_examples(x[rows], batch_size) for key, x in data.items()}
-            check_batch(batch, shapes, self.rows)
-            device_batch = put_batch(batch, shapes, self.executables.eval_shardings)
-            for name, value in self.executables.measure(params, device_batch).items():
-                values = np.asarray(value)[: num_examples - start]
-                chunks.setdefault(name, []).append(values)
-        return {name: np.concatenate(values) for name, values in chunks.items()}
+        return evaluate_examples(self.task, self.executables, params, arrays, parts)
 
     @property
     def abstract_state(self) -> State:
@@ -365,11 +332,3 @@ def _assemble_local_shards(array: jax.Array) -> np.ndarray:
             "each replica of the model is sharded across several processes"
         )
     return host_array
-
-
-def _check_not_donated(arrays: StateArrays | Params) -> None:
-    if any(leaf.is_deleted() for leaf in jax.tree.leaves(arrays)):
-        raise ValueError(
-            "this state was donated to an earlier `step`: use the state that it "
-            "returned"
-        )

@@ -89,14 +89,16 @@ def check_consolidation(
     clause = f"`ensemble over {axis.name}`"
     if task.predictions is None:
         raise ValueError(
-            f"{clause} combines its members' predictions, which a user-defined "
-            "loss does not expose: use `cross_entropy` or `mean_squared_error`"
+            f"{clause} combines its members' predictions, which this user-defined "
+            "loss does not expose: call the model exactly once, and read nothing else "
+            "of it, or use a built-in loss such as `cross_entropy`"
         )
     if axis.strategy.consolidation == "vote":
         params = task.abstract_params()
         metrics = jax.eval_shape(task.measure, params, dict(batch))
-        # Only classification tasks report an accuracy.
-        if "accuracy" not in metrics:
+        # Only classification tasks report an accuracy. A user-defined loss, which has
+        # no `routed_loss`, does not say which outputs are classes.
+        if "accuracy" not in metrics or task.routed_loss is None:
             raise ValueError(
                 f"{clause} votes on classes, but the model does not predict any: use "
                 "`consolidation = average`"

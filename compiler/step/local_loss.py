@@ -16,8 +16,8 @@ from diamond.compiler.step.model_variables import (
     find_pooled_axes,
     with_statistics_scope,
 )
-from diamond.compiler.step.task import Batch, Params, Task, split_aux
-from diamond.compiler.step.weighted_loss import pop_weight_factor
+from diamond.compiler.step.task import Batch, Params, Task
+from diamond.compiler.step.weighted_loss import apply_weight_factor, pop_weight_factor
 
 Loss = Callable[[Params, Variables, Batch], tuple[Any, Variables]]
 """(params, variables, batch) -> (`loss` or `(loss, aux)`, updated variables)."""
@@ -68,8 +68,7 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
         # batch's weight instead, so the result does not depend on the sharding.
         factor, batch = pop_weight_factor(batch)
         value, variables = loss(params, variables, batch)
-        mean, aux = split_aux(value)
-        return (mean.sum * factor, aux), variables
+        return apply_weight_factor(value, factor), variables
 
     return loss if task.weighted_loss is None else normalized_loss
 

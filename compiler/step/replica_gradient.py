@@ -63,14 +63,14 @@ from diamond.compiler.step.task import (
     Batch,
     Params,
     Task,
+    collect_metrics,
     override_gather,
-    split_aux,
 )
-from diamond.compiler.step.weighted_loss import add_weight_factor
+from diamond.compiler.step.weighted_loss import add_weight_factor, divide_logged_means
 from diamond.dsl import vocabulary
 
 Residuals = dict[str, Any]
-PipelineFn = Callable[[Params, Variables, Batch], tuple[jax.Array, Params, Variables]]
+PipelineFn = Callable[[Params, Variables, Batch], tuple[Any, Params, Variables]]
 
 
 @dataclass
@@ -90,7 +90,7 @@ class ShardedModel:
         compressed: Compressed replacement for ZeRO's reduce-scatter, or None.
         loss_scale: Factor that turns the sum of the devices' gradients into a mean.
         loss: Local loss of the full parameters. None under pipeline parallelism.
-        pipeline: `(params, variables, batch) -> (loss, gradients, variables)` under
+        pipeline: `(params, variables, batch) -> (metrics, gradients, variables)` under
             pipeline parallelism, otherwise None.
 
     Raises:
@@ -202,6 +202,8 @@ class ShardedModel:
             # of every device. All other layers saw only the local tokens.
             is_expert = [self.groups.expert.axis in t.axes for t in self.tensors]
             gradients = self.groups.expert.sum_unsharded(gradients, is_expert)
+        if self.task.logs_means:
+            metrics = divide_logged_means(metrics, self.axes)
         if self.task.variables is not None:
             # XLA fuses independent all-reduces. The barriers keep these separate, so
             # that each compiled collective can be matched to its entry in the plan.
@@ -238,8 +240,7 @@ class ShardedModel:
         if self.pipeline is None:
             result = make_gradient_fn(self._scaled_loss)(params, variables, batch)
         else:
-            loss, gradients, variables = self.pipeline(params, variables, batch)
-            result = GradientResult({"loss": loss}, gradients, variables)
+            result = GradientResult(*self.pipeline(params, variables, batch))
         if self.zero and self.zero.stage == 2 and self.compressed is None:
             # This sends more than stage 1, but the accumulator holds only shards.
             return result._replace(gradients=self.zero.reduce_scatter(result.gradients))
@@ -287,11 +288,10 @@ class ShardedModel:
         """Returns the scaled loss, with unscaled metrics and new variables."""
         assert self.loss is not None
         value, variables = self.loss(self._stop_frozen(params), variables, batch)
-        loss, aux = split_aux(value)
-        # Cast to the loss's dtype, so that counts and booleans can be averaged too.
-        metrics = {name: jnp.asarray(x, loss.dtype) for name, x in aux.items()}
+        metrics = collect_metrics(value)
+        loss = metrics["loss"]
         scaled = loss * self.loss_scale if self.loss_scale != 1 else loss
-        return scaled, ({"loss": loss, **metrics}, variables)
+        return scaled, (metrics, variables)
 
     def _stop_frozen(self, params: Params) -> Params:
         """Stops the gradients of frozen parameters, so that they are never sent."""

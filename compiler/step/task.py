@@ -3,8 +3,8 @@
 The compiler has no knowledge of Flax modules or datasets. `runtime/tasks` converts a
 built-in or user-defined model into a `Task`, whose functions act on nested dicts of
 arrays and are written as if for one device. Optional fields enable features such as
-model parallelism. `Mean` and `gather_batch` are public helpers for user-defined losses
-whose value would otherwise depend on how the batch is sharded.
+model parallelism. `gather_batch` is a public helper for user-defined losses that
+compare the examples of a batch.
 """
 
 import contextlib
@@ -18,6 +18,7 @@ import optax
 
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
+from diamond.compiler.step.mean import Mean
 
 Params = Any
 Batch = Mapping[str, jax.Array]
@@ -32,35 +33,6 @@ T = TypeVar("T")
 _gather: ContextVar[Callable[[jax.Array], jax.Array]] = ContextVar(
     "gather", default=lambda x: x
 )
-
-
-class Mean(NamedTuple):
-    """A weighted mean, for losses that do not divide by the number of examples.
-
-    Return it from a loss with class weights, masks or variable-length sequences. Sums
-    and weights are accumulated over microbatches and devices and divided once, so the
-    loss does not depend on how the batch is split. Replicas that take independent local
-    steps each divide by the weight of their local batch. The weight must depend only on
-    the batch. A batch of weight 0 has loss 0.
-
-    Attributes:
-        sum: Scalar weighted sum of the losses.
-        weight: Scalar sum of the weights.
-
-    Example:
-        >>> import jax.numpy as jnp, diamond
-        >>> def loss(model, batch):
-        ...     squares = (model(batch["x"]) - batch["y"]) ** 2
-        ...     mask = batch["mask"]
-        ...     return diamond.Mean(jnp.sum(squares * mask), jnp.sum(mask))
-        >>> x, mask = jnp.array([1.0, 2.0, 5.0]), jnp.array([1.0, 1.0, 0.0])
-        >>> total, weight = loss(lambda x: x, {"x": x, "y": 0 * x, "mask": mask})
-        >>> float(total / weight)
-        2.5
-    """
-
-    sum: jax.Array
-    weight: jax.Array
 
 
 def gather_batch(outputs: T) -> T:
@@ -134,20 +106,28 @@ def split_aux(value: Any) -> tuple[Any, dict[str, Any]]:
     return value if type(value) is tuple else (value, {})
 
 
+def collect_metrics(value: Any) -> Metrics:
+    """Converts `loss` or `(loss, aux)` to one dict, in the dtype of the scalar loss."""
+    loss, aux = split_aux(value)
+    # With the cast, counts and booleans can be averaged too.
+    return {"loss": loss, **jax.tree.map(lambda x: jnp.asarray(x, loss.dtype), aux)}
+
+
 class Predictions(NamedTuple):
     """`Task.measure` split into stages, so that an ensemble can combine outputs.
 
     Attributes:
         predict: `(params, batch) -> outputs`, of shape `[examples, ..., classes]` for
-            classification and `[examples, ...]` for regression.
+            classification and `[examples, ...]` for regression. For a user-defined
+            loss, a tree of such arrays.
         output_metrics: `(outputs, batch) -> per-example metrics`.
         model_metrics: `(params, batch) -> metrics` that the model's layers report.
         are_logits: Whether outputs are logits, in which case `output_metrics` also
             accepts log-probabilities.
     """
 
-    predict: Callable[[Params, Batch], jax.Array]
-    output_metrics: Callable[[jax.Array, Batch], Metrics]
+    predict: Callable[[Params, Batch], Any]
+    output_metrics: Callable[[Any, Batch], Metrics]
     model_metrics: Callable[[Params, Batch], Metrics]
     are_logits: bool
 
@@ -175,18 +155,24 @@ class Task(NamedTuple):
         pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
             the axes that pool batch statistics. If set, the parameters of the model's
             blocks are stacked.
-        predictions: `measure` split into stages. None for a user-defined loss.
+        predictions: `measure` split into stages. None for a user-defined loss, unless
+            the scheme has an ensemble and the loss only calls the model once.
         routed_loss: Like `loss`, but mixture-of-experts layers route each group of
             token positions separately. None for a user-defined loss.
-        weighted_loss: `(params, batch) -> Mean`, whose quotient is `loss`. None if the
-            loss is a plain mean over examples.
+        weighted_loss: `(params, batch) -> Mean`, whose quotients add up to `loss`. None
+            if the loss is a plain mean over examples.
         loss_and_aux: `(params, batch) -> (loss or Mean, auxiliary metrics)`. None if
             there are no auxiliary metrics.
-        score: Optional host function `(predictions, targets, loss) -> metrics` for
-            metrics that are not means over examples.
+        logs_means: Whether an auxiliary metric is a `Mean`.
+        score: Optional host function `(outputs, batch, loss) -> metrics` for metrics
+            that are not means over examples. It gets all held-out examples, with the
+            outputs that `measure` returned under the key `PREDICTED`.
+        scored_names: The keys of what `score` returns.
         differentiable_gathers: For each array that the loss passes to `gather_batch`,
             whether it is differentiable with respect to the parameters.
         is_joint: Whether `measure` assigns every example the loss of its entire batch.
+        measures_batches: Whether it does so for the loss or for any other metric.
+        batch_template: The user's tree for a batch, or None for a flat dict.
         site_examples: Training set size of each federated site. Empty if all replicas
             sample from the same data.
         variables: The model's non-parameter state, or None. If set, `loss`, `measure`
@@ -212,9 +198,13 @@ class Task(NamedTuple):
     routed_loss: Callable[[Params, Batch, TokenGroups], jax.Array] | None = None
     weighted_loss: Callable[[Params, Batch], Mean] | None = None
     loss_and_aux: Callable[[Params, Batch], tuple[Any, dict[str, Any]]] | None = None
+    logs_means: bool = False
     score: Callable[[Any, Any, float], dict[str, float]] | None = None
+    scored_names: tuple[str, ...] = ()
     differentiable_gathers: tuple[bool, ...] = ()
     is_joint: bool = False
+    measures_batches: bool = False
+    batch_template: Any = None
     site_examples: tuple[int, ...] = ()
     variables: ModelVariables | None = None
     load_weights: Callable[[Params], Params] | None = None

@@ -10,10 +10,12 @@ The training step therefore reduces W first, and gives each part the loss
 
     L_i = K S_i / W
 
-whose plain mean is L. Gradients can then be averaged as for any other loss.
+whose plain mean is L. Gradients can then be averaged as for any other loss. A
+loss of several terms has an S_i and a W_i for each. Means that are only logged are
+divided after the forward pass, so their weights may depend on the model.
 
-Cost: an all-gather of one scalar over each mesh axis that splits the examples or tokens
-of one synchronously trained model. A batch of weight 0 has loss 0.
+Cost: an all-gather of one scalar per term over each mesh axis that splits the examples
+or tokens of one synchronously trained model, and another for logged means.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,11 +23,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.flatten_util import ravel_pytree
 
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import SCOPE
-from diamond.compiler.step.task import Batch, Params, Task
+from diamond.compiler.step.mean import Mean, compute_quotient
+from diamond.compiler.step.task import Batch, Metrics, Params, Task, split_aux
 
 # Metric key of the weights, and suffix of the named scope of their all-gather.
 WEIGHT = "weight"
@@ -38,17 +42,25 @@ def with_weighted_loss(task: Task) -> Task:
     weighted_loss: Callable[..., Any] = task.loss
 
     def loss(params: Params, batch: Batch) -> jax.Array:
-        total, weight = weighted_loss(params, batch)
-        quotient: jax.Array = total / jnp.where(weight == 0, 1, weight)
-        return quotient
+        return compute_quotient(weighted_loss(params, batch))
 
     return task._replace(loss=loss, weighted_loss=weighted_loss)
 
 
-def pop_weight_factor(batch: Batch) -> tuple[jax.Array, Batch]:
-    """Splits a batch from `add_weight_factor` into the scalar K/W and the data."""
+def pop_weight_factor(batch: Batch) -> tuple[jax.Array | None, Batch]:
+    """Splits a batch into K/W, or None without `add_weight_factor`, and the data."""
     examples = dict(batch)
-    return examples.pop(_FACTOR_KEY)[0], examples
+    factors = examples.pop(_FACTOR_KEY, None)
+    return None if factors is None else factors[0], examples
+
+
+def apply_weight_factor(output: Any, factor: jax.Array | None) -> Any:
+    """Replaces a `Mean` in a loss's result, `loss` or `(loss, aux)`, with L_i."""
+    mean, aux = split_aux(output)
+    if not isinstance(mean, Mean):
+        return output
+    # Without a factor, as when only shapes are traced, the part is the whole batch.
+    return compute_quotient(mean) if factor is None else jnp.sum(mean.sum * factor), aux
 
 
 def add_weight_factor(
@@ -67,16 +79,35 @@ def add_weight_factor(
     # unused forward pass.
     zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), task.abstract_params())
     mean = task.weighted_loss(zeros, batch)
-    weight = mean.weight.astype(mean.sum.dtype)
-    num_parts = num_microbatches
+    weight, num_devices = _sum_weights(mean.weight.astype(mean.sum.dtype), axes)
+    factor = num_microbatches * num_devices / jnp.where(weight == 0, 1, weight)
+    batch_size = len(next(iter(batch.values())))
+    return {**batch, _FACTOR_KEY: jnp.broadcast_to(factor, (batch_size, *factor.shape))}
+
+
+def divide_logged_means(metrics: dict[str, Any], axes: Sequence[MeshAxis]) -> Metrics:
+    """Replaces each `Mean` among the metrics with its L_i, inside `shard_map`."""
+    means = {name: x for name, x in metrics.items() if isinstance(x, Mean)}
+    weights, unravel = ravel_pytree({name: x.weight for name, x in means.items()})
+    # Waiting for the loss keeps XLA from merging this with the gather of its weights.
+    weights, loss = jax.lax.optimization_barrier((weights, metrics["loss"]))
+    weights, num_devices = _sum_weights(weights, axes)
+    values = {
+        name: num_devices * compute_quotient(Mean(means[name].sum, weight))
+        for name, weight in unravel(weights).items()
+    }
+    return {**metrics, **values, "loss": loss}
+
+
+def _sum_weights(weight: jax.Array, axes: Sequence[MeshAxis]) -> tuple[jax.Array, int]:
+    """Returns the sum over the devices that share a divisor, and their number."""
+    num_devices = 1
     for axis in reversed(axes):
         # Replicas along a loose axis (e.g. local SGD) train independently, so each
         # normalizes by the weight of its local batch.
         splits_loss = axis.splits_tokens or (axis.splits_batch and not axis.is_loose)
         if splits_loss and axis.size > 1:
             with jax.named_scope(f"{SCOPE}{axis.name}.{WEIGHT}"):
-                weight = jnp.sum(mesh_wire(axis.name, axis.size).all_gather(weight))
-            num_parts *= axis.size
-    factor = num_parts / jnp.where(weight == 0, 1, weight)
-    batch_size = len(next(iter(batch.values())))
-    return {**batch, _FACTOR_KEY: jnp.full(batch_size, factor)}
+                weight = jnp.sum(mesh_wire(axis.name, axis.size).all_gather(weight), 0)
+            num_devices *= axis.size
+    return weight, num_devices

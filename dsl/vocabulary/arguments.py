@@ -130,6 +130,9 @@ def _explain_type(value: object, field: Field) -> str:
         item = next(x for x in value if not matches_hint(x, field.item_field.hint))
         return f"a tuple of {_explain_type(item, field.item_field)}"
     text = f"{expected}, not {type(value).__name__}"
+    functions = value.values() if isinstance(value, dict) else [value]
+    if field.name == "metrics" and any(map(callable, functions)):
+        return f'{text}: pass it as `diamond.run(..., metrics={{"name": function}})`'
     items = (value,)  # The user may have passed one item instead of a tuple.
     if matches_hint(items, field.hint) and find_violation(items, field.spec) is None:
         return f"{text}: write `{field.name}={items!r}`"

@@ -52,7 +52,8 @@ def predict(run: Path, inputs: Path, to: Path, ids: tuple[str, ...]) -> None:
 
     prediction_files.check_destination(to, inputs, ids)
     arrays = predict_examples(run, inputs, ids=ids, log=print_note)
-    prediction_files.write_predictions(to, arrays)
+    flat = prediction_files.flatten_predictions(arrays)
+    prediction_files.write_predictions(to, flat)
     names = [x for x in ("classes", "probabilities", "predictions") if x in arrays]
-    num_examples = len(arrays[names[0]])
+    num_examples = len(next(x for k, x in flat.items() if k.startswith(names[0])))
     click.echo(f"wrote {' and '.join(names)} of {num_examples:,} examples to {to}")

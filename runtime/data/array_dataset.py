@@ -8,10 +8,12 @@ only the rows that feed its devices. Both implement the `Dataset` protocol.
 import dataclasses
 import functools
 from collections.abc import Mapping
+from typing import Any
 
 import jax
 import numpy as np
 
+from diamond.compiler.program.batches import cast_exactly
 from diamond.runtime.data.blocks import Array, BlockRows
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
@@ -34,8 +36,6 @@ from diamond.runtime.failures import DataError
 class ArrayDataset(OldDatasetNames):
     """Serves rows of named arrays, reshuffled every epoch.
 
-    Batches are cast to int32 or float32 as they are read.
-
     Attributes:
         arrays: Arrays of shape `[rows, ...]`, in memory or lazily read from disk.
         train_rows: Row indices of the training set.
@@ -44,6 +44,8 @@ class ArrayDataset(OldDatasetNames):
         seed: Shuffling seed.
         num_classes: Number of classes, or None if the targets are not classes.
         fingerprint: Digests that identify the data in checkpoints.
+        dtypes: Types to cast arrays to as they are read. The default is int32 or
+            float32.
 
     Raises:
         DataError: If `batch_size` exceeds the size of the training set.
@@ -56,6 +58,7 @@ class ArrayDataset(OldDatasetNames):
     seed: int
     num_classes: int | None
     fingerprint: Fingerprint
+    dtypes: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     # One cache per dataset, so that datasets do not evict each other's permutations.
     # Two entries suffice, because a batch spans at most two epochs.
     _permute: PermutationFn = dataclasses.field(
@@ -77,6 +80,10 @@ class ArrayDataset(OldDatasetNames):
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the slice `rows` of the batch for a zero-based step."""
+        return self._read(self.find_rows(step, rows))
+
+    def find_rows(self, step: int, rows: slice = ALL_ROWS) -> Integers:
+        """Returns the row indices of the examples that `batch_at` returns."""
         indices = sample_indices(
             self.seed,
             self.num_examples,
@@ -85,7 +92,7 @@ class ArrayDataset(OldDatasetNames):
             self._permute,
         )
         # Slice the indices rather than the batch, so that other rows are never read.
-        return self._read(self.train_rows[indices[rows]])
+        return self.train_rows[indices[rows]]
 
     def held_out(self) -> Batch:
         """Returns all held-out examples."""
@@ -96,12 +103,25 @@ class ArrayDataset(OldDatasetNames):
         return make_batch_shapes(self._read(self.train_rows[:1]), self.batch_size)
 
     def _read(self, rows: Integers) -> Batch:
-        return {key: cast_to_32_bits(array[rows]) for key, array in self.arrays.items()}
+        return {
+            key: cast_array(array[rows], f"`{key}`", self.dtypes.get(key))
+            for key, array in self.arrays.items()
+        }
 
 
-def cast_to_32_bits(array: Array) -> Array:
-    """Casts integers and booleans to int32, and anything else to float32."""
-    return array.astype(np.int32 if array.dtype.kind in "iub" else np.float32)
+def cast_array(array: Array, name: str, dtype: Any = None) -> Array:
+    """Casts to `dtype`, or integers and booleans to int32 and the rest to float32.
+
+    Raises:
+        DataError: If the type cannot hold a value. The message begins with `name`.
+    """
+    if dtype is None:
+        dtype = np.int32 if array.dtype.kind in "iub" else np.float32
+    try:
+        result: Array = cast_exactly(array, dtype, name)
+    except ValueError as error:
+        raise DataError(str(error)) from error
+    return result
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

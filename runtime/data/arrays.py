@@ -11,6 +11,7 @@ import math
 import zipfile
 import zlib
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -44,6 +45,7 @@ Rows = Array | BlockRows
 SCAN_ROWS = 4096
 # Inputs of a larger magnitude look unnormalized, so their range is logged.
 MAX_NORMALIZED_VALUE = 10
+BOOLEAN_INPUTS = "boolean_inputs"  # Key in a run's preprocessing.
 DEFAULT_LOSS = CrossEntropy()
 READ_ERRORS = (
     OSError,
@@ -132,6 +134,11 @@ def open_arrays(
                 f"{targets.name} has values from {lowest} to {highest}, but "
                 "`binary_cross_entropy` needs targets of 0 and 1"
             )
+    fingerprint = _make_fingerprint(array_per_file, root)
+    # As integers, booleans would mean something else to a model: `~1` is true.
+    dtypes = {"x": np.dtype(bool)} if inputs.rows.dtype == bool else {}
+    if dtypes:
+        fingerprint = replace(fingerprint, preprocessing={BOOLEAN_INPUTS: True})
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
@@ -139,7 +146,8 @@ def open_arrays(
         config.batch,
         seed,
         _count_classes(config.file, loss, inputs.rows, targets.rows),
-        _make_fingerprint(array_per_file, root),
+        fingerprint,
+        dtypes,
     )
 
 

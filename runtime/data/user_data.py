@@ -1,60 +1,84 @@
-"""Wraps in-memory arrays or a `step -> batch` function as a `Dataset`.
+"""Implements `diamond.dataset`, for Python programs that bring their own data.
 
-This implements `diamond.dataset`, for Python programs that pass their data directly to
-`diamond.run`. The data is hashed so that a run cannot be resumed on different data. For
-a function, only the batch of step 0 is hashed.
+The data is hashed so that a run cannot be resumed on different data: arrays completely,
+a map-style dataset by its length and a sample, and a function by the batch of step 0.
 """
 
-import dataclasses
 import hashlib
+import warnings
 from collections.abc import Callable, Mapping
+from numbers import Real
 from typing import Any
 
 import jax
 import numpy as np
-from jax.dtypes import canonicalize_dtype, result_type
-from numpy.typing import ArrayLike
 
+from diamond.compiler.program.batches import cast_exactly
+from diamond.compiler.program.evaluation import check_example_shapes
+from diamond.compiler.step.batch_tree import Template, flatten_batch, make_template
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
-    ALL_ROWS,
     CONTENTS_KEY,
     Batch,
-    Dataset,
     Fingerprint,
     select_rows,
 )
-from diamond.runtime.data.sampling import split_held_out
+from diamond.runtime.data.sampling import make_permutation, split_held_out
+from diamond.runtime.data.user_arrays import (
+    Lengths,
+    add_masks,
+    check_lengths,
+    convert_columns,
+    count_rows,
+)
+from diamond.runtime.data.user_datasets import (
+    Dtypes,
+    FunctionDataset,
+    UserDataset,
+    choose_dtypes,
+)
+from diamond.runtime.data.user_rows import Rows, find_template, open_rows, scan_rows
 from diamond.runtime.failures import DataError
 
-Arrays = Mapping[str, ArrayLike]
+# Key in a run's preprocessing. Its presence says that arrays have kept their types.
+PAD_TO = "pad_to"
+NUM_HASHED_EXAMPLES = 64
 
 
 def dataset(
-    source: Arrays | Callable[[int], Arrays],
+    source: Any,
     *,
     batch: int | None = None,
-    held_out: float | Arrays = 0.0,
+    held_out: Any = 0.0,
     seed: int = 0,
     classes: int | None = None,
-) -> Dataset:
-    """Creates a dataset for `diamond.run` from arrays or from a function.
+    pad_to: Mapping[Any, int] | None = None,
+) -> UserDataset:
+    """Creates a dataset for `diamond.run` from arrays, a dataset or a function.
+
+    The loss receives batches with the structure and the types of `source`. Only 64-bit
+    numbers are narrowed to 32 bits, unless the scheme's precision is fp64.
 
     Args:
-        source: Either named arrays with one row per example, which are reshuffled every
-            epoch, or a function `step -> batch` that returns such arrays. The function
-            must be deterministic, so that a resumed run sees the same data. It is
-            called from a background thread, a few steps ahead.
-        batch: Global batch size. Required for arrays and not allowed for a function.
-        held_out: Named arrays to evaluate on or, if `source` is arrays, the fraction of
-            its rows to set aside for evaluation.
-        seed: Shuffling seed for arrays.
+        source: One of three forms. Arrays with one row per example, in any tree of
+            dicts and tuples, or a data frame. An object with `__len__` and
+            `__getitem__`, such as a list or a dataset of PyTorch, Hugging Face or
+            Grain, whose examples are stacked. Both are reshuffled every epoch. Or a
+            function `step -> batch`, which must be deterministic, so that a resumed run
+            sees the same data. Batches are read in a background thread.
+        batch: Global batch size. Required, except for a function, which decides it.
+        held_out: Arrays or a dataset to evaluate on or, unless `source` is a function,
+            the fraction of its examples to set aside.
+        seed: Shuffling seed.
         classes: Number of classes in `y`, or vocabulary size, for built-in models. It
             is inferred from arrays if `y` is a vector of non-negative integers.
+        pad_to: A length for each array whose examples vary in their first dim, such as
+            `{"tokens": 64}`. A batch has a `diamond.Padded` in the place of each.
 
     Raises:
-        ValueError: If an array is scalar or empty, the arrays differ in length, or an
-            argument does not apply to this kind of source.
+        ValueError: If an array is not numeric, is empty, differs in length from the
+            others, or has numbers that 32 bits cannot hold, or if an argument does not
+            apply to this kind of source.
         DataError: If `batch` exceeds the size of the training set.
 
     Example:
@@ -65,119 +89,199 @@ def dataset(
         >>> data = diamond.dataset(lambda step: {"x": np.full((4, 2), step)})
         >>> data.batch_at(3)["x"][0].tolist()
         [3, 3]
+        >>> data = diamond.dataset([{"ids": [5, 6]}], batch=1, pad_to={"ids": 3})
+        >>> data.batch_at(0)["ids"].mask.tolist()
+        [[True, True, False]]
     """
-    fraction = 0.0 if isinstance(held_out, Mapping) else held_out
+    fraction: Any = 0.0
+    other = held_out
+    if isinstance(held_out, Real | None):
+        fraction, other = 0.0 if held_out is None else held_out, None
+        if not 0 <= fraction < 1:
+            raise ValueError(f"`held_out` must be a fraction below 1, not {held_out}")
     if callable(source):
         if batch is not None or fraction:
             raise ValueError(
                 "a function source determines the batch size and cannot be split: omit "
                 "`batch`, and pass `held_out` as arrays"
             )
-        first_batch = _to_batch(source(0))
-        held_out_batch = _to_held_out_batch(held_out, first_batch)
-        fingerprint = _make_fingerprint(first_batch, settings={})
-        return FunctionDataset(
-            source, first_batch, held_out_batch, fingerprint, num_classes=classes
-        )
-
+        return _open_function(source, other, classes, pad_to)
+    template = find_template(source, "the data")
     if batch is None:
         raise ValueError("arrays need `batch`, the number of examples per step")
-    arrays = _to_batch(source)
+    if not isinstance(batch, int | np.integer) or batch < 1:
+        raise ValueError(f"`batch` must be a number of examples, not {batch!r}")
+    lengths = check_lengths(pad_to, template)
+    rows = open_rows(source, template, lengths, "the data")
+    sample = rows.arrays or scan_rows(rows)
+    source_dtypes, narrowed = _narrow(sample)
+    dtypes = choose_dtypes(source_dtypes)
     # These settings determine the batches, so they must also match on resume.
     settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
-    fingerprint = _make_fingerprint(arrays, settings)
-    num_classes = classes or _count_classes(arrays)
-    num_rows = len(next(iter(arrays.values())))
-    train_rows, held_out_rows = split_held_out(num_rows, fraction)
-    data = ArrayDataset(
-        arrays, train_rows, held_out_rows, batch, seed, num_classes, fingerprint
+    hashed = narrowed if rows.arrays else _select_repeatable(rows)
+    fingerprint = _make_fingerprint(hashed, settings, lengths)
+    if count_rows(sample) == rows.count:
+        classes = classes or _count_classes(sample)
+    train_rows, held_out_rows = split_held_out(rows.count, fraction)
+    # For a map-style dataset, this only shuffles the numbers of the rows.
+    arrays = rows.arrays or {}
+    shuffled = ArrayDataset(
+        arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint, dtypes
     )
-    if fraction or not held_out:
-        return data
-    # An `ArrayDataset` cannot take separate held-out arrays, so it is wrapped.
-    held_out_batch = _to_held_out_batch(held_out, arrays)
-    return FunctionDataset(
-        data.batch_at,
-        data.batch_at(0),
+    padded_template = add_masks(template, lengths)
+    if rows.arrays and other is None:
+        return UserDataset(shuffled, padded_template, source_dtypes)
+
+    shapes = {name: (batch, *array.shape[1:]) for name, array in sample.items()}
+
+    def read_batch(step: int, part: slice) -> Batch:
+        numbers = shuffled.find_rows(step, part)
+        return _check_batch(lambda: rows.read(numbers), shapes, step, len(numbers))
+
+    if other is not None:
+        held_out_batch = _read_held_out(other, template, lengths, narrowed)
+    elif len(held_out_rows):
+        held_out_batch = _check_held_out(rows.read(held_out_rows), narrowed)
+    else:
+        held_out_batch = select_rows(narrowed, slice(0))
+    flat = FunctionDataset(
+        read_batch,
         held_out_batch,
+        shapes,
+        dtypes,
         fingerprint,
-        num_rows,
-        num_classes,
+        len(train_rows),
+        classes,
     )
+    return UserDataset(flat, padded_template, source_dtypes)
 
 
-def _to_held_out_batch(held_out: float | Arrays, train_batch: Batch) -> Batch:
-    """Validates held-out arrays. Without any, returns a batch of zero rows."""
-    if not isinstance(held_out, Mapping):
-        return select_rows(train_batch, slice(0))
-    if set(held_out) != set(train_batch):
-        raise ValueError(
-            f"`held_out` has keys {sorted(held_out)}, expected {sorted(train_batch)}"
+def _open_function(
+    function: Callable[[int], Any],
+    held_out: Any,
+    classes: int | None,
+    pad_to: Mapping[Any, int] | None,
+) -> UserDataset:
+    first = function(0)
+    template = make_template(first)
+    lengths = check_lengths(pad_to, template)
+
+    def convert(batch: Any) -> Batch:
+        return convert_columns(flatten_batch(template, batch, "it"), lengths)
+
+    first_batch = convert(first)
+    num_rows = count_rows(first_batch)
+    source_dtypes, narrowed = _narrow(first_batch)
+    shapes = {name: array.shape for name, array in narrowed.items()}
+
+    def read_batch(step: int, rows: slice) -> Batch:
+        batch = function(step)
+        return select_rows(
+            _check_batch(lambda: convert(batch), shapes, step, num_rows), rows
         )
-    return _to_batch(held_out)
+
+    held_out_batch = select_rows(narrowed, slice(0))
+    if held_out is not None:
+        held_out_batch = _read_held_out(held_out, template, lengths, narrowed)
+    flat = FunctionDataset(
+        read_batch,
+        held_out_batch,
+        shapes,
+        choose_dtypes(source_dtypes),
+        _make_fingerprint(narrowed, {}, lengths),
+        num_classes=classes,
+    )
+    return UserDataset(flat, add_masks(template, lengths), source_dtypes)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class FunctionDataset:
-    """A dataset whose batches come from a function of the step.
-
-    Attributes:
-        batch_fn: Pure function `step -> batch`.
-        first_batch: Batch of step 0. All batches must match its shapes and dtypes.
-        held_out_batch: Evaluation arrays, which may have zero rows.
-        fingerprint: Digests that identify the data in checkpoints.
-        num_examples: Examples per epoch, or None if there are no epochs.
-        num_classes: Number of classes, or None if unknown.
-    """
-
-    batch_fn: Callable[[int], Arrays]
-    first_batch: Batch
-    held_out_batch: Batch
-    fingerprint: Fingerprint
-    num_examples: int | None = None
-    num_classes: int | None = None
-
-    def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the slice `rows` of the batch for a zero-based step.
-
-        Raises:
-            DataError: If the shapes or dtypes differ from step 0.
-        """
-        batch = _to_batch(self.batch_fn(step))
-        shapes, expected = _format_shapes(batch), _format_shapes(self.first_batch)
-        if shapes != expected:
-            raise DataError(
-                f"the batch of step {step} has {shapes}, but step 0 had {expected}"
-            )
-        return select_rows(batch, rows)
-
-    def held_out(self) -> Batch:
-        """Returns the evaluation examples as one batch, which may have zero rows."""
-        return self.held_out_batch
-
-    def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """Returns the shapes and dtypes of a batch."""
-        return infer_batch_shapes(self.first_batch)
-
-
-def _to_batch(arrays: Arrays) -> Batch:
-    """Validates a batch and converts it to NumPy, in the dtypes that JAX would use."""
-    batch = {name: np.asarray(array) for name, array in arrays.items()}
-    _check_leading_dims(batch)
-    return {
-        name: array.astype(canonicalize_dtype(array.dtype), copy=False)
-        for name, array in batch.items()
+def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
+    """Returns the types of arrays, and the arrays in the types that JAX would use."""
+    source_dtypes = {name: array.dtype for name, array in arrays.items()}
+    dtypes = choose_dtypes(source_dtypes)
+    narrowed = {
+        name: cast_exactly(array, dtypes[name], f"`{name}`")
+        for name, array in arrays.items()
     }
+    for name, array in arrays.items():
+        if array.dtype.kind == "f" and array.size and np.isnan(array.min()):
+            warnings.warn(
+                f"`{name}` has missing values (NaN): fill them in, unless the loss and "
+                "the model mask them",
+                stacklevel=3,
+            )
+        is_rounded = array.dtype == np.float64 and dtypes[name] == np.float32
+        if is_rounded and _loses_whole_numbers(array, narrowed[name]):
+            warnings.warn(
+                f"`{name}` has whole numbers, such as times or ids, that float32 "
+                "rounds: subtract an offset or scale them, or use fp64",
+                stacklevel=3,
+            )
+    return source_dtypes, narrowed
 
 
-def _check_leading_dims(batch: Arrays) -> None:
-    shapes = {name: np.shape(array) for name, array in batch.items()}
-    sizes = {shape[0] if shape else 0 for shape in shapes.values()}
-    if len(sizes) != 1 or 0 in sizes:
-        raise ValueError(
-            "the arrays of a batch need a row for each example, and the same number of "
-            f"examples (at least one), but their shapes are {shapes}"
+def _loses_whole_numbers(array: Any, rounded: Any) -> bool:
+    # Up to 2^24, float32 has every integer.
+    if not array.size or not max(rounded.max(), -rounded.min()) >= 2**24:
+        return False
+    return bool((array == np.round(array)).all() and (array != rounded).any())
+
+
+def _check_batch(
+    read: Callable[[], Batch],
+    shapes: Mapping[str, tuple[int, ...]],
+    step: int,
+    num_rows: int,
+) -> Batch:
+    """Returns `read()`, or raises `DataError` so that the run saves its progress."""
+    try:
+        batch = read()
+    except ValueError as error:
+        raise DataError(f"the batch of step {step} cannot be read: {error}") from error
+    for name, array in batch.items():
+        if array.shape != (expected := (num_rows, *shapes[name][1:])):
+            advice = "pad sequences with `pad_to`, or resize them"
+            if array.shape[1:] == expected[1:]:
+                advice = "drop a short last batch, or pass the dataset itself"
+            dtype = jax.dtypes.canonicalize_dtype(array.dtype)
+            raise DataError(
+                f"the batch of step {step} has `{name}` {dtype}{array.shape}, but the "
+                f"first had {expected}: {advice}"
+            )
+    return batch
+
+
+def _read_held_out(
+    source: Any, template: Template, lengths: Lengths, training: Batch
+) -> Batch:
+    find_template(source, "`held_out`")
+    rows = open_rows(source, template, lengths, "`held_out`")
+    return _check_held_out(rows.arrays or rows.read(np.arange(rows.count)), training)
+
+
+def _check_held_out(batch: Batch, training: Batch) -> Batch:
+    shapes = {n: jax.ShapeDtypeStruct(x.shape, x.dtype) for n, x in training.items()}
+    check_example_shapes(batch, shapes, "`held_out`")
+    for name, array in batch.items():
+        cast_exactly(array, shapes[name].dtype, f"`{name}` of `held_out`")
+    return batch
+
+
+def _select_repeatable(rows: Rows) -> Batch:
+    """Returns what identifies a map-style dataset, leaving out what is random."""
+    numbers = make_permutation(0, 2, rows.count)[:NUM_HASHED_EXAMPLES]
+    first, second = rows.read(numbers), rows.read(numbers)
+    varying = [
+        name for name in first if first[name].tobytes() != second[name].tobytes()
+    ]
+    if varying:
+        warnings.warn(
+            f"`{varying[0]}` of an example differs each time that it is read, so a "
+            "resumed run will not repeat an uninterrupted one exactly: seed random "
+            "transformations by the example's number",
+            stacklevel=3,
         )
+    stable = {name: array for name, array in first.items() if name not in varying}
+    return {**stable, "diamond.length": np.array([rows.count], np.int64)}
 
 
 def _count_classes(arrays: Batch) -> int | None:
@@ -188,32 +292,40 @@ def _count_classes(arrays: Batch) -> int | None:
     return int(targets.max()) + 1 if targets.min() >= 0 else None
 
 
-def _format_shapes(batch: Batch) -> str:
-    return ", ".join(
-        f"`{name}` {array.dtype}{array.shape}" for name, array in sorted(batch.items())
+def _make_fingerprint(
+    arrays: Batch, settings: Mapping[str, object], lengths: Lengths
+) -> Fingerprint:
+    items = sorted(arrays.items())
+    types = ", ".join(f"`{name}` {array.dtype}{array.shape}" for name, array in items)
+    digest = hashlib.sha256(types.encode())
+    for _, array in items:
+        digest.update(np.ascontiguousarray(array).view(np.uint8).data)
+    fields = {name: str(value) for name, value in settings.items()}
+    return Fingerprint(
+        {CONTENTS_KEY: digest.hexdigest(), **fields},
+        preprocessing={PAD_TO: dict(lengths)},
     )
 
 
-def _make_fingerprint(arrays: Batch, settings: Mapping[str, object]) -> Fingerprint:
-    digest = hashlib.sha256(_format_shapes(arrays).encode())
-    for _, array in sorted(arrays.items()):
-        digest.update(np.ascontiguousarray(array).data)
-    fields = {name: str(value) for name, value in settings.items()}
-    return Fingerprint({CONTENTS_KEY: digest.hexdigest(), **fields})
-
-
-def infer_batch_shapes(batch: Arrays) -> dict[str, jax.ShapeDtypeStruct]:
-    """Returns the shapes and dtypes that a batch has inside `jax.jit`.
+def infer_batch_shapes(batch: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
+    """Returns the shapes and dtypes that a flat batch has inside `jax.jit`.
 
     Raises:
-        ValueError: If the arrays are empty or differ in their leading dim.
+        ValueError: If the arrays are empty, not numeric, or differ in length.
 
     Example:
         >>> infer_batch_shapes({"x": np.ones((4, 2))})["x"].shape
         (4, 2)
     """
-    _check_leading_dims(batch)
-    return {
-        name: jax.ShapeDtypeStruct(np.shape(x), canonicalize_dtype(result_type(x)))
+    # JAX's arrays and types have no values, or none in this process.
+    arrays = {
+        name: x if _is_jax_type(x) else convert_columns({name: x}, {})[name]
         for name, x in batch.items()
     }
+    count_rows(arrays)
+    dtypes = choose_dtypes({name: x.dtype for name, x in arrays.items()})
+    return {n: jax.ShapeDtypeStruct(x.shape, dtypes[n]) for n, x in arrays.items()}
+
+
+def _is_jax_type(value: Any) -> bool:
+    return isinstance(value, jax.Array | jax.ShapeDtypeStruct | jax.core.ShapedArray)

@@ -16,21 +16,26 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
+from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
 from diamond.runtime.data import format_1
-from diamond.runtime.data.array_dataset import cast_to_32_bits
-from diamond.runtime.data.arrays import READ_ERRORS
+from diamond.runtime.data.array_dataset import cast_array
+from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.data.dataset import merge_dicts
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE_DIR
+from diamond.runtime.data.user_data import PAD_TO
+from diamond.runtime.data.user_datasets import choose_dtypes
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.inference.tree_inputs import is_tree, list_arguments, open_tree
+from diamond.runtime.tasks.user_metrics import FORWARD_ADVICE, Forward
 from diamond.runtime.training.run_directory import RunDirectory
 
 Array = NDArray[Any]
-Source = Path | Sequence[str | Path] | ArrayLike
+Source = Any  # Paths, an array, or a tree or dataset of arrays.
 
 
 class NewExamples(NamedTuple):
@@ -44,19 +49,24 @@ class NewExamples(NamedTuple):
         ids: Text of each row in the table columns that were asked for.
         unseen: Number of rows with a category that training lacked, by column.
         notices: Messages for the user, e.g. about skipped files.
+        apply: Calls a model with the result of `read`.
     """
 
     num_examples: int
-    read: Callable[[slice], Array]
+    read: Callable[[slice], Any]
     classes: Sequence[Any] = ()
     files: Sequence[str] = ()
     ids: Mapping[str, Sequence[str]] = {}
     unseen: Mapping[str, int] = {}
     notices: Sequence[str] = ()
+    apply: Forward = lambda model, inputs: model(inputs)
 
 
 def read_new_examples(
-    run: TrainedRun, source: Source, ids: Sequence[str] = ()
+    run: TrainedRun,
+    source: Source,
+    ids: Sequence[str] = (),
+    forward: Forward | None = None,
 ) -> NewExamples:
     """Opens examples for the model of a run.
 
@@ -65,8 +75,9 @@ def read_new_examples(
         source: An array, an `.npy` file, or an `.npz` archive with the same input key
             as in training (`x` by default). A run on images also accepts an image file,
             a directory, or a list of these. A run on a table also accepts a table file
-            or directory.
+            or directory. A user-defined model also takes what `diamond.dataset` does.
         ids: Columns of a table whose text is returned with the examples.
+        forward: A function `(model, batch) -> outputs` that replaces the plain call.
 
     Raises:
         DataError: If the examples are unreadable or do not match the training data.
@@ -77,8 +88,10 @@ def read_new_examples(
     is_table = isinstance(data, Table) and len(paths) == len(elements) == 1
     if ids and not (is_table and paths[0].suffix not in (".npy", ".npz")):
         raise DataError(f"only a table has columns such as `{ids[0]}`")
-    # Anything other than paths, e.g. a nested list of numbers, is treated as an array.
     if not paths or len(paths) < len(elements):
+        if forward is not None or is_tree(source, _read_batch_form(run)):
+            return _wrap_tree(run, source, forward)
+        # Anything else, e.g. a nested list of numbers, is treated as an array.
         return _wrap_array(run, np.asarray(source), "`inputs`")
     if len(paths) > 1 and not isinstance(data, Images):
         raise DataError(
@@ -87,8 +100,12 @@ def read_new_examples(
         )
     path = paths[0]
     if len(paths) == 1 and path.suffix in (".npy", ".npz"):
+        if forward is not None or _takes_several(run):
+            return _wrap_tree(run, _read_arrays(path), forward)
         key = data.inputs if isinstance(data, Arrays) else "x"
         return _wrap_array(run, _read_array(path, key), str(path))
+    if forward is not None:
+        raise DataError(f"`forward` takes arrays, not the file {path}: omit it")
     if isinstance(data, Images):
         with explain_missing_library("images", "Pillow"):
             return _read_images(run, data, paths)
@@ -98,14 +115,34 @@ def read_new_examples(
     raise DataError(f"{path} is neither a .npy nor a .npz file")
 
 
+def _read_batch_form(run: TrainedRun) -> dict[str, Any]:
+    return run.read_preprocessing() if run.has_preprocessing else {}
+
+
+def _takes_several(run: TrainedRun) -> bool:
+    return list_arguments(_read_batch_form(run)) not in (None, ["x"])
+
+
+def _wrap_tree(run: TrainedRun, source: Any, forward: Forward | None) -> NewExamples:
+    form = _read_batch_form(run)
+    tree = open_tree(source, form, forward)
+    notices = []
+    if forward is None and run.has_user_loss and list_arguments(form) is None:
+        notices.append(
+            "`inputs` go to the model as they are; if the loss prepared them first, "
+            f"{FORWARD_ADVICE}"
+        )
+    return NewExamples(tree.num_examples, tree.read, notices=notices, apply=tree.apply)
+
+
 def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
-    """Validates an array and serves its rows in the 32-bit dtypes of training."""
+    """Validates an array and serves its rows in the dtypes of training."""
     if array.dtype.kind not in "iubf" or not array.ndim or not len(array):
         raise DataError(f"{name} must be a numeric array with at least one row")
     data = run.scheme.data
-    preprocessing = run.read_preprocessing() if run.has_preprocessing else {}
+    preprocessing = _read_batch_form(run)
     classes = preprocessing.get("classes", ())
-    if preprocessing and isinstance(data, Images):
+    if classes and isinstance(data, Images):
         _check_pixels(array, data, name)
         max_value = np.float32(255 if array.dtype == np.uint8 else 1)
         return NewExamples(
@@ -118,7 +155,23 @@ def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
             f"{preprocessing['width']} scaled inputs per party, padded with zeros: "
             "pass a table file with the columns of all parties instead"
         )
-    return NewExamples(len(array), lambda rows: cast_to_32_bits(array[rows]), classes)
+    # Arrays from Python keep their types in training, and those of files do not.
+    keeps_type = PAD_TO in preprocessing or (
+        array.dtype == bool and BOOLEAN_INPUTS in preprocessing
+    )
+    dtype = choose_dtypes({name: array.dtype})[name] if keeps_type else None
+    notices = []
+    if len(arguments := list_arguments(preprocessing) or ()) > 1:
+        notices.append(
+            f"warning: the model gets one array, but in training it got "
+            f"{join_words(arguments, 'and')}: pass them all, in the form of the data"
+        )
+    return NewExamples(
+        len(array),
+        lambda rows: cast_array(array[rows], name, dtype),
+        classes,
+        notices=notices,
+    )
 
 
 def _check_pixels(array: Array, data: Images, name: str) -> None:
@@ -145,6 +198,12 @@ def _read_array(file: Path, key: str) -> Array:
         if key not in contents:
             raise DataError(f"{file} has no array `{key}`")
         return np.asarray(contents[key])
+
+
+def _read_arrays(file: Path) -> Any:
+    with as_data_error(f"{file} cannot be read", READ_ERRORS):
+        contents = np.load(file, allow_pickle=False)
+        return dict(contents) if isinstance(contents, Mapping) else contents
 
 
 def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewExamples:

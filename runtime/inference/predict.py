@@ -7,16 +7,36 @@ and probabilities, or unchanged.
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
-from diamond.runtime.inference.new_examples import Array, Source, read_new_examples
+from diamond.runtime.failures import (
+    DataError,
+    Failure,
+    InvalidSchemeError,
+    format_reason,
+)
+from diamond.runtime.inference.new_examples import (
+    Array,
+    NewExamples,
+    Source,
+    read_new_examples,
+)
 from diamond.runtime.inference.prediction_files import ARRAY_NAMES
-from diamond.runtime.inference.trained_run import UserModel, build_model, read_run
+from diamond.runtime.inference.trained_run import (
+    TrainedRun,
+    UserModel,
+    build_model,
+    read_run,
+)
+from diamond.runtime.tasks.user_metrics import Forward, check_output_rows
+from diamond.runtime.training.session import wrap_value_errors
 
 BATCH_SIZE = 1024
 
@@ -28,21 +48,25 @@ def predict_examples(
     *,
     ids: Sequence[str] = (),
     log: LogFn = no_log,
-) -> dict[str, Array]:
+    forward: Forward | None = None,
+) -> dict[str, Any]:
     """Applies the model of a run to new examples.
 
     Args:
         run_dir: Run directory.
-        inputs: An array, or paths of arrays, images or a table.
+        inputs: An array, a tree or dataset of arrays, or paths of arrays, images or a
+            table.
         model: The NNX module or its factory, if the run trained a user-defined model.
         ids: Columns of a table to return as text, each under its own name.
         log: Receives notices about unseen categories and skipped files.
+        forward: A function `(model, batch) -> outputs` that replaces the plain call.
 
     Returns:
         A dict of arrays with the applicable keys below. All but `names` have one row
         per example.
 
-        * `predictions`: raw outputs, for regression and user-defined losses.
+        * `predictions`: raw outputs in the model's structure, for regression,
+          user-defined losses and `forward`.
         * `probabilities`: softmax or sigmoid outputs, for cross-entropy losses.
         * `classes`: the most likely class, by name if classes are named. Omitted for
           binary cross-entropy with unnamed classes.
@@ -53,8 +77,8 @@ def predict_examples(
         DataError: If the examples are unreadable.
         InvalidSchemeError: If the examples do not fit the model.
     """
-    run = read_run(run_dir)
-    examples = read_new_examples(run, inputs, ids)
+    run = read_run(run_dir, allows_ensemble=True)
+    examples = read_new_examples(run, inputs, ids, forward)
     if taken := examples.ids.keys() & {
         *ARRAY_NAMES,
         "class",
@@ -71,35 +95,61 @@ def predict_examples(
             f"column `{name}` has a category unseen in training in {count:,} of "
             f"{examples.num_examples:,} rows; it is encoded as all zeros"
         )
-    example = examples.read(slice(1))
-    try:
-        pure_model, params = build_model(run, example.shape[1:], model)
-        apply = jax.jit(lambda params, x: pure_model.merge(params)(x))
-        # Trace one example, to report a shape mismatch before compiling anything.
-        jax.eval_shape(apply, params, example)
-    except (ValueError, TypeError) as error:
-        shape = list(example.shape[1:])
-        raise InvalidSchemeError(
-            f"examples of shape {shape} do not fit the model: {format_reason(error)}"
-        ) from error
-
-    # Transfer the parameters once instead of with every batch.
-    params = jax.device_put(params)
-    batches = [
-        np.asarray(apply(params, examples.read(slice(start, start + BATCH_SIZE))))
-        for start in range(0, examples.num_examples, BATCH_SIZE)
-    ]
-    outputs = np.concatenate(batches)
+    loss = run.scheme.train.loss
+    is_raw = run.has_user_loss or forward is not None
+    are_logits = not is_raw and isinstance(loss, CrossEntropy)
+    outputs = _compute_outputs(run, examples, model, are_logits)
 
     columns = {"files": np.array(examples.files)} if examples.files else {}
     columns |= {name: np.array(texts, str) for name, texts in examples.ids.items()}
-    loss = run.scheme.train.loss
     class_names = np.array(examples.classes)
-    if run.has_user_loss or not isinstance(loss, CrossEntropy | BinaryCrossEntropy):
+    if is_raw or not isinstance(loss, CrossEntropy | BinaryCrossEntropy):
         return columns | {"predictions": outputs}
     if isinstance(loss, BinaryCrossEntropy):
         return columns | _decode_binary_logits(outputs, class_names)
     return columns | _decode_logits(outputs, class_names)
+
+
+def _compute_outputs(
+    run: TrainedRun, examples: NewExamples, model: UserModel | None, are_logits: bool
+) -> Any:
+    """Applies the model batch by batch, averaging over the members of an ensemble."""
+    # Two examples tell a row per example from a dim that is always 1.
+    first = examples.read(slice(2))
+    try:
+        input_shape = jax.tree.leaves(first)[0].shape[1:]
+        built = [
+            build_model(run._replace(tensors=tensors), input_shape, model)
+            for tensors in (run.tensors, *run.other_members)
+        ]
+        merge = built[0][0].merge
+
+        @jax.jit
+        def apply(members: list[Any], inputs: Any) -> Any:
+            outputs = [examples.apply(merge(params), inputs) for params in members]
+            if len(outputs) == 1:
+                return outputs[0]
+            stacked = jax.tree.map(lambda *x: jnp.stack(x), *outputs)
+            return average_predictions(stacked, are_logits)
+
+        # Transfer the parameters once instead of with every batch.
+        members = jax.device_put([params for _, params in built])
+        # Trace first, to report a shape mismatch before compiling anything.
+        shapes = jax.eval_shape(apply, members, first)
+    except Failure:
+        raise
+    except (ValueError, TypeError) as error:
+        shape = jax.tree.map(lambda x: list(x.shape[1:]), first)
+        raise InvalidSchemeError(
+            f"examples of shape {shape} do not fit the model: {format_reason(error)}"
+        ) from error
+    with wrap_value_errors():
+        check_output_rows(shapes, min(2, examples.num_examples))
+    batches = [
+        jax.device_get(apply(members, examples.read(slice(i, i + BATCH_SIZE))))
+        for i in range(0, examples.num_examples, BATCH_SIZE)
+    ]
+    return jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
 
 
 def _decode_logits(logits: Array, names: Array) -> dict[str, Array]:

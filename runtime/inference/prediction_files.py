@@ -58,8 +58,19 @@ def check_destination(path: Path, inputs: Path, ids: Sequence[str] = ()) -> None
         check_replaceable(path, "predict", functools.partial(is_own, ids=ids))
 
 
+def flatten_predictions(arrays: Mapping[str, Any]) -> dict[str, NDArray[Any]]:
+    """Names each of a model's several outputs, as in `predictions.score`."""
+    import jax  # Slow, and not needed to refuse a destination.
+
+    return {
+        jax.tree_util.keystr(path, simple=True, separator="."): array
+        for name, tree in arrays.items()
+        for path, array in jax.tree.leaves_with_path({name: tree})
+    }
+
+
 def write_predictions(path: Path, arrays: Arrays) -> None:
-    """Writes to a path that `check_destination` has accepted."""
+    """Writes flat arrays to a path that `check_destination` has accepted."""
     suffix = path.suffix.lower()
     with wrap_os_errors(f"{path} cannot be written"), path.open("wb") as file:
         if suffix in DELIMITERS:
@@ -90,7 +101,7 @@ def _list_columns(arrays: Arrays) -> dict[str, NDArray[Any]]:
     for name, array in arrays.items():
         if name == "names":
             continue
-        header = HEADERS.get(name, name)
+        header = HEADERS.get(name, name.replace("predictions.", "prediction.", 1))
         rows = array.reshape(len(array), -1)
         if rows.dtype.kind == "V":  # bfloat16, which Arrow lacks
             rows = rows.astype(np.float32)
@@ -130,6 +141,7 @@ def _escape_formula(text: str) -> str:
 def _is_own_archive(path: Path, ids: Sequence[str]) -> bool:
     with zipfile.ZipFile(path) as archive:
         names = {name.removesuffix(".npy") for name in archive.namelist()}
+    names = {"predictions" if x.startswith("predictions.") else x for x in names}
     others = names.difference(ARRAY_NAMES)
     has_outputs = bool(names & {"probabilities", "predictions"})
     return has_outputs and all(_is_id(name, ids) for name in others)
@@ -140,7 +152,7 @@ def _is_own_table(path: Path, ids: Sequence[str]) -> bool:
     with path.open(encoding="utf-8", errors="surrogateescape", newline="") as file:
         reader = csv.reader(file, delimiter=DELIMITERS[path.suffix.lower()])
         header, *rows = itertools.islice(reader, NUM_CHECKED_ROWS)
-    outputs = re.compile(r"(class|probability|prediction)(\.\d+)?")
+    outputs = re.compile(r"(class|probability)(\.\d+)?|prediction(\..+)?")
     start = next(i for i, name in enumerate(header) if outputs.fullmatch(name))
     if not rows or not all(x == "file" or _is_id(x, ids) for x in header[:start]):
         return False

@@ -12,6 +12,8 @@ from flax import nnx
 from flax.nnx.traversals import unflatten_mapping
 
 from diamond.compiler.compat import use_fp32_products
+from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.models import Transformer
@@ -48,6 +50,7 @@ class TrainedRun(NamedTuple):
         step: Training step of the weights.
         tensors: Parameters and batch statistics by dotted path, e.g. `layers.0.kernel`.
         has_user_loss: Whether a Python function overrode the scheme's loss.
+        other_members: For an ensemble, the tensors of all members but the first.
     """
 
     directory: Path
@@ -55,6 +58,7 @@ class TrainedRun(NamedTuple):
     step: int
     tensors: Tensors
     has_user_loss: bool
+    other_members: tuple[Tensors, ...] = ()
 
     @property
     def has_preprocessing(self) -> bool:
@@ -80,14 +84,14 @@ class TrainedRun(NamedTuple):
             ) from error
 
 
-def read_run(run_dir: Path) -> TrainedRun:
+def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
     """Reads the best checkpoint if the scheme sets `keep`, and otherwise the latest.
 
     Diverged replicas are averaged. If the scheme sets `average`, the weights averaged
     over training steps are used instead of the raw parameters.
 
     Raises:
-        SetupError: If there is no usable checkpoint, or the run is an ensemble.
+        SetupError: If there is no usable checkpoint, or an ensemble is not allowed.
     """
     run = RunDirectory(run_dir)
     reader = CheckpointReader(run.checkpoints)
@@ -109,9 +113,11 @@ def read_run(run_dir: Path) -> TrainedRun:
         if best_step is not None:  # Settings may have changed since.
             step, meta = best_step, reader.metadata(best_step)
             scheme = read_saved_scheme(meta, run_dir)
-    tensors = read_weights(reader, step)
+    ensemble = find_ensemble_axis(make_mesh_axes(scheme)) if allows_ensemble else None
+    members = [None] if ensemble is None else range(ensemble.size)
+    tensors, *others = (read_weights(reader, step, member) for member in members)
     has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
-    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss)
+    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss, tuple(others))
 
 
 def build_model(

@@ -23,7 +23,8 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
 )
 from diamond.compiler.plan import LAYERS
-from diamond.compiler.step.task import Batch, Mean, Params
+from diamond.compiler.step.mean import Mean
+from diamond.compiler.step.task import Batch, Params
 from diamond.compiler.step.weighted_loss import pop_weight_factor
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
@@ -182,7 +183,7 @@ def make_transformer_parts(
 
     def compute_head_loss(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
-    ) -> tuple[jax.Array, Params | None]:
+    ) -> tuple[dict[str, jax.Array], Params | None]:
         """Computes a microbatch's loss from the last block's output."""
         # The head has no variables.
         logits = embed_and_head.merge(params).compute_logits(x)
@@ -190,7 +191,8 @@ def make_transformer_parts(
         if isinstance(loss, Mean):
             # Normalize by the weight of the entire batch, not only of this microbatch.
             factor, _ = pop_weight_factor(batch)
-            return jnp.sum(loss.sum) * factor, variables
-        return jnp.mean(loss), variables
+            assert factor is not None
+            return {"loss": jnp.sum(loss.sum) * factor}, variables
+        return {"loss": jnp.mean(loss)}, variables
 
     return PipelineParts(embed, apply_block, compute_head_loss)

@@ -21,6 +21,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.reference import (
@@ -30,6 +31,7 @@ from diamond.runtime.reference import (
     jax_ops,
     phases,
     updates,
+    weighted_loss,
 )
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.coded import assign_batch_shards
@@ -52,7 +54,6 @@ from diamond.runtime.reference.vectors import (
     flatten,
     unflatten,
 )
-from diamond.runtime.reference.weighted_loss import compute_loss_scales, select_loss_sum
 from diamond.runtime.reference.zero_compressed import make_compressed_reduce_scatter
 
 
@@ -209,7 +210,7 @@ class ReferenceEngine:
         else:
             [config] = self.ensemble_axis.rules
             outputs = ensemble.measure_ensemble(self.task, models, dict(batch), config)
-        values = {name: np.asarray(value) for name, value in outputs.items()}
+        values = jax.tree.map(np.asarray, dict(outputs))
         predictions = values.pop(PREDICTED, None)
         reports = []
         for rows in (slice(None), *parts):
@@ -217,8 +218,8 @@ class ReferenceEngine:
             reports.append(self.task.report(means))
         if self.task.score is not None:
             # Metrics that are not means over examples cover only the full batch.
-            targets = np.asarray(batch["y"])
-            reports[0] |= self.task.score(predictions, targets, reports[0]["loss"])
+            arrays = {name: np.asarray(array) for name, array in batch.items()}
+            reports[0] |= self.task.score(predictions, arrays, reports[0]["loss"])
         return reports
 
     def member_params(self, state: ReferenceState, member: int) -> Tree:
@@ -276,11 +277,13 @@ class ReferenceEngine:
         # Expert routing, ZeRO's codec and stateful layers act on each device's part of
         # a shard, so `results` holds (loss, gradient) indexed [member][part].
         num_parts = batches.count_batch_parts(self.scheme, bool(state.variables))
+        order = batches.order_microbatches(self.scheme) if state.variables else [0]
+        if self.task.weighted_loss is not None:
+            shards = weighted_loss.add_loss_scales(
+                self.task, self.axes, trees[0], shards, num_parts * len(order)
+            )
         parts = [batches.split_batch(shard, num_parts) for shard in shards]
-        losses_per_member = num_parts
         if state.variables:
-            order = batches.order_microbatches(self.scheme)
-            losses_per_member *= len(order)
             results, variables = differentiate_jointly(
                 self.task, self.axes, trees, state.variables, parts, order
             )
@@ -291,12 +294,6 @@ class ReferenceEngine:
                 for x, member_parts in zip(trees, parts, strict=True)
             ]
 
-        if self.task.weighted_loss is not None:
-            scales = compute_loss_scales(self.task, self.axes, trees[0], shards)
-            for member, row in enumerate(results):
-                # This loss is a sum, so cancel the means over microbatches and parts.
-                scale = scales[member] * losses_per_member
-                results[member] = [(loss * scale, grad * scale) for loss, grad in row]
         losses = [average_parts([loss for loss, _ in row]) for row in results]
         part_grads = [[grad for _, grad in row] for row in results]
         if self.reduce_scatter is None:
@@ -307,10 +304,11 @@ class ReferenceEngine:
         return losses, list(grads), state._replace(zero_residuals=residuals)
 
     def _differentiate_part(self, params: Tree, part: Batch) -> tuple[Array, Vector]:
-        """Differentiates a stateless model. A weighted loss is left unnormalized."""
+        """Differentiates a stateless model."""
         task, groups = self.task, batches.find_routing_groups(self.scheme, part)
         if task.weighted_loss is not None:
-            grad_fn = jax_ops.jit_value_and_grad(select_loss_sum(task.weighted_loss))
+            scalar_loss = weighted_loss.make_scalar_loss(task.weighted_loss)
+            grad_fn = jax_ops.jit_value_and_grad(scalar_loss)
         elif groups is not None:
             grad_fn = jax_ops.jit_value_and_grad(task.routed_loss, groups)
         else:
@@ -327,6 +325,12 @@ class ReferenceEngine:
         for x, shard in zip(params, assign_batch_shards(batch, self.axes), strict=True):
             _, aux = loss_and_aux(unflatten(x, state.params[0]), shard)
             auxes.append(aux)
-        return {
-            k: np.reshape([aux[k] for aux in auxes], self.axis_sizes) for k in auxes[0]
-        }
+        metrics = {}
+        for name in auxes[0]:
+            values = [aux[name] for aux in auxes]
+            if isinstance(values[0], Mean):
+                sums, weights = zip(*values, strict=True)
+                scales = weighted_loss.compute_scales(self.axes, weights)
+                values = (np.reshape(sums, scales.shape) * scales).sum(axis=1)
+            metrics[name] = np.reshape(values, self.axis_sizes)
+        return metrics

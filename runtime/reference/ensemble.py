@@ -9,13 +9,16 @@ how:
 """
 
 from collections.abc import Sequence
+from operator import itemgetter
+from typing import Any
 
+import jax
 import numpy as np
 
 from diamond.compiler.step.task import PREDICTED, Task
 from diamond.dsl.vocabulary import Ensemble
 from diamond.runtime.reference.batches import Batch
-from diamond.runtime.reference.jax_ops import as_numpy, cached_jit
+from diamond.runtime.reference.jax_ops import as_numpy, cached_jit, is_floating
 from diamond.runtime.reference.vectors import Array, Tree
 
 
@@ -39,7 +42,7 @@ def measure_ensemble(
     measure_model = cached_jit(task.predictions.model_metrics)
     outputs = _predict_members(task, models, batch)
     are_logits = task.predictions.are_logits
-    prediction = _average_logits(outputs) if are_logits else outputs.mean(axis=0)
+    prediction = jax.tree.map(_average_logits if are_logits else _average, outputs)
     metrics: dict[str, Array] = as_numpy(measure_output(prediction, batch))
 
     if config.consolidation == "vote":
@@ -51,8 +54,9 @@ def measure_ensemble(
         metrics["accuracy"] = np.asarray(measure_output(winners, batch)["accuracy"])
 
     member_metrics = [
-        measure_output(output, batch) | measure_model(model, batch)
-        for model, output in zip(models, outputs, strict=True)
+        measure_output(jax.tree.map(itemgetter(i), outputs), batch)
+        | measure_model(model, batch)
+        for i, model in enumerate(models)
     ]
     for name in member_metrics[0]:
         if name != PREDICTED:  # Raw predictions rather than a metric.
@@ -66,11 +70,17 @@ def predict_ensemble(task: Task, models: Sequence[Tree], batch: Batch) -> Array:
     return _average_logits(_predict_members(task, models, batch))
 
 
-def _predict_members(task: Task, models: Sequence[Tree], batch: Batch) -> Array:
+def _predict_members(task: Task, models: Sequence[Tree], batch: Batch) -> Any:
     """Returns the members' outputs, stacked as `[members, examples, ...]`."""
     assert task.predictions is not None
     predict = cached_jit(task.predictions.predict)
-    return np.stack([predict(model, batch) for model in models])
+    outputs = [predict(model, batch) for model in models]
+    return jax.tree.map(lambda *members: np.stack(members), *outputs)
+
+
+def _average(outputs: Array) -> Any:
+    """Averages floats over members. Masks and indices are those of the first."""
+    return outputs.mean(axis=0) if is_floating(outputs) else outputs[0]
 
 
 def _average_logits(logits: Array) -> Array:

@@ -21,13 +21,14 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import Mean, Task, split_aux
+from diamond.compiler.step.task import Task
 from diamond.runtime.reference import jax_ops, vectors
 from diamond.runtime.reference.batches import Batch, split_batch
 from diamond.runtime.reference.exchange import average_floats
 from diamond.runtime.reference.gathered_loss import MEMBERS, MICROBATCHES, PARTS
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Tree, Vector, flatten
+from diamond.runtime.reference.weighted_loss import normalize
 
 LossAndGradient = tuple[Array, Vector]  # A scalar, and an array of shape [num_params].
 
@@ -134,15 +135,17 @@ def _jit_joint_grad(
         make_loss: `ModelVariables.loss`.
         statistics_axes: Names of the vmapped axes that batch statistics span.
     """
-    loss = make_loss(statistics_axes)
+    stateful_loss = make_loss(statistics_axes)
+
+    def scalar_loss(params: Tree, variables: Tree, batch: Batch) -> Any:
+        return normalize(functools.partial(stateful_loss, params, variables), batch)
+
+    loss = scalar_loss
     for axis_name in (PARTS, MEMBERS, MICROBATCHES):
         loss = jax.vmap(loss, axis_name=axis_name)
 
     def sum_losses(params: Tree, variables: Tree, batch: Batch) -> Any:
-        outputs, variables = loss(params, variables, batch)
-        losses, _ = split_aux(outputs)
-        # `Mean.sum` is the numerator of a weighted loss. The engine normalizes it.
-        losses = losses.sum if isinstance(losses, Mean) else losses
+        losses, variables = loss(params, variables, batch)
         return losses.sum(), (losses, variables)
 
     return jax.jit(jax.grad(sum_losses, has_aux=True))

@@ -8,49 +8,77 @@ batch is sharded. Instead, with M the members that stay identical to member i,
     L_i = |M| S_i / W
 
 The mean of L_i over M is then the weighted mean over all their examples, and the same
-holds for the gradients.
+holds for the gradients. A loss of several terms has an S_i and a W_i for each.
 """
 
 import functools
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import Mean, Task
+from diamond.compiler.step.mean import Mean
+from diamond.compiler.step.task import Task, split_aux
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.timeline import ReplicaAxis
-from diamond.runtime.reference.vectors import Tree
+from diamond.runtime.reference.vectors import Array, Tree
+
+# Batch key of the factor that turns a sum into L_i, repeated for every example.
+SCALES = "diamond.scales"
 
 
-def compute_loss_scales(
-    task: Task, axes: Sequence[ReplicaAxis], params: Tree, shards: Sequence[Batch]
-) -> list[float]:
-    """Returns the factor |M| / W that turns each member's S_i into L_i.
+def add_loss_scales(
+    task: Task,
+    axes: Sequence[ReplicaAxis],
+    params: Tree,
+    shards: Sequence[Batch],
+    num_losses: int,
+) -> list[Batch]:
+    """Returns the shards, each with the factors that `normalize` needs.
 
     Args:
         task: The model and loss as pure functions. `task.weighted_loss` must be set.
         axes: Replica axes, outermost first.
         params: Any member's parameters, since weights depend only on the batch.
         shards: Each member's examples, in row-major order over `axes`.
-
-    Returns:
-        One factor per member, which is 0 if W is 0.
+        num_losses: Into how many parts a member splits its shard. It averages their
+            losses, whereas S_i is their sum.
     """
     compute_weight = _jit_weight(task.weighted_loss)
-    weights = np.array([float(compute_weight(params, shard)) for shard in shards])
-    grid = weights.reshape([axis.size for axis in axes])
+    weights = [compute_weight(params, shard) for shard in shards]
+    scales = num_losses * compute_scales(axes, weights)
+    return [
+        {**shard, SCALES: np.stack([scale] * len(next(iter(shard.values()))))}
+        for shard, scale in zip(shards, scales, strict=True)
+    ]
+
+
+def compute_scales(axes: Sequence[ReplicaAxis], weights: Sequence[Any]) -> Array:
+    """Returns |M| / W as `[members, terms]`, given each member's W_i. 0 if W is 0."""
+    grid = np.array(weights, float).reshape([*(axis.size for axis in axes), -1])
     # Members along a loose axis train independently, so they do not pool weights.
     pooled_axes = tuple(axis.index for axis in axes if not axis.is_loose)
     means = np.broadcast_to(grid.mean(axis=pooled_axes, keepdims=True), grid.shape)
-    return [1 / mean if mean != 0 else 0.0 for mean in means.reshape(-1).tolist()]
+    scales: Array = np.divide(1, means, out=np.zeros(grid.shape), where=means != 0)
+    return scales.reshape(len(weights), -1)
+
+
+def normalize(loss: Callable[[Batch], Any], batch: Batch) -> tuple[jax.Array, Any]:
+    """Returns a scalar loss and the second result of `loss(batch)`, whichever it is."""
+    examples = {name: x for name, x in batch.items() if name != SCALES}
+    output, rest = loss(examples)
+    value, _ = split_aux(output)
+    if isinstance(value, Mean):
+        value = (value.sum * batch[SCALES][0].astype(value.sum.dtype)).sum()
+    return value, rest
 
 
 # Both are cached because `jit` recompiles for every new function object.
 @functools.lru_cache(maxsize=32)
-def select_loss_sum(loss: Callable[..., Mean]) -> Callable[..., jax.Array]:
-    """Wraps a weighted loss to return only S_i."""
-    return lambda params, batch: loss(params, batch).sum
+def make_scalar_loss(loss: Callable[..., Mean]) -> Callable[..., jax.Array]:
+    """Wraps a stateless weighted loss for batches from `add_loss_scales`."""
+    return lambda params, batch: normalize(lambda b: (loss(params, b), None), batch)[0]
 
 
 @functools.lru_cache(maxsize=32)

@@ -14,15 +14,15 @@ import jax
 import optax
 
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
+from diamond.compiler.step.batch_tree import Template, unflatten_batch
+from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import (
     PREDICTED,
     Batch,
-    Mean,
     Params,
     Predictions,
     Task,
     TokenGroups,
-    split_aux,
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary.losses import CrossEntropy
@@ -36,12 +36,12 @@ from diamond.runtime.tasks.losses import (
     LossFn,
     apply_example_weights,
     make_example_losses,
-    map_over_examples,
     reduce_losses,
 )
 from diamond.runtime.tasks.metrics import (
     check_metrics,
     compute_metrics,
+    format_metric_name,
     measure_accuracy,
     measure_log_loss,
     report_means,
@@ -54,12 +54,13 @@ from diamond.runtime.tasks.optimizers import (
 )
 from diamond.runtime.tasks.precision import (
     check_dtypes,
-    compute_in_bf16,
+    loss_in_bf16,
     make_precision_casts,
     widen_init,
     widen_to_fp64,
 )
 from diamond.runtime.tasks.tracing import trace_init
+from diamond.runtime.tasks.user_measure import measure_values, report_values
 
 
 def build_task(
@@ -69,6 +70,7 @@ def build_task(
     optimizer: optax.GradientTransformation | None = None,
     num_stacked: int = 0,
     make_shard: ShardFactory | None = None,
+    inputs: Template = "x",
 ) -> Task:
     """Builds the task that trains a model.
 
@@ -81,6 +83,7 @@ def build_task(
             for pipelining, or 0 if they are not stacked.
         make_shard: Builds one device's shard of the model, for `add_model_variables`.
             None if every device runs the full model.
+        inputs: The arrays of a batch that the scheme's loss passes to the model.
 
     Raises:
         ValueError: If the optimizer or precision is incompatible with the parameters.
@@ -102,19 +105,22 @@ def build_task(
 
     check_dtypes(model, train.precision)
     if loss is None:
-        task = _build_with_scheme_loss(train, model, tx)
+        task = _build_with_scheme_loss(train, model, tx, inputs)
     else:
         task = _build_with_user_loss(train, model, loss, tx)
     if train.precision == "fp64":
         task = task._replace(init=widen_init(task.init))
-    task = add_model_variables(task, train, model, loss, make_shard)
+    task = add_model_variables(task, train, model, loss, make_shard, inputs)
     return task._replace(
         user_optimizer=optimizer, is_optimizer_named=is_optimizer_named
     )
 
 
 def make_mean_loss(
-    model: FunctionalModule, example_losses: ExampleLosses, precision: str
+    model: FunctionalModule,
+    example_losses: ExampleLosses,
+    precision: str,
+    inputs: Template = "x",
 ) -> Callable[..., Any]:
     """Returns the training loss `(params, batch, groups=None) -> scalar or Mean`.
 
@@ -129,7 +135,8 @@ def make_mean_loss(
         params: Params, batch: Batch, groups: TokenGroups | None = None
     ) -> jax.Array | Mean:
         batch = casts.batch(batch)
-        outputs, penalty = apply_with_penalty(model, params, batch["x"], groups)
+        x = unflatten_batch(inputs, batch)
+        outputs, penalty = apply_with_penalty(model, params, x, groups)
         losses = example_losses(outputs, batch["y"])
         mean = reduce_losses(apply_example_weights(losses, batch))
         if penalty is None:
@@ -141,21 +148,26 @@ def make_mean_loss(
 
 
 def _build_with_scheme_loss(
-    train: Train, model: FunctionalModule, optimizer: optax.GradientTransformation
+    train: Train,
+    model: FunctionalModule,
+    optimizer: optax.GradientTransformation,
+    inputs: Template,
 ) -> Task:
     check_metrics(train)
     example_losses = make_example_losses(train.loss)
-    loss = make_mean_loss(model, example_losses, train.precision)
+    loss = make_mean_loss(model, example_losses, train.precision, inputs)
     model = with_precision(model, train.precision)
     casts = make_precision_casts(train.precision, is_user_loss=False)
 
     def predict(params: Params, batch: Batch) -> jax.Array:
-        outputs, _ = apply_with_metrics(model, params, casts.batch(batch)["x"])
+        x = unflatten_batch(inputs, casts.batch(batch))
+        outputs, _ = apply_with_metrics(model, params, x)
         return outputs
 
     def model_metrics(params: Params, batch: Batch) -> dict[str, jax.Array]:
         """Returns the statistics that the model itself reports."""
-        _, metrics = apply_with_metrics(model, params, casts.batch(batch)["x"])
+        x = unflatten_batch(inputs, casts.batch(batch))
+        _, metrics = apply_with_metrics(model, params, x)
         return metrics
 
     def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
@@ -177,7 +189,11 @@ def _build_with_scheme_loss(
         metrics = output_metrics(predict(params, batch), batch)
         return metrics | model_metrics(params, batch)
 
-    score = functools.partial(compute_metrics, train.metrics, train.loss)
+    def score(outputs: Any, batch: Any, mean_loss: float) -> dict[str, float]:
+        return compute_metrics(
+            train.metrics, train.loss, outputs, batch["y"], mean_loss
+        )
+
     are_logits = isinstance(train.loss, CrossEntropy)
     task = Task(
         init=model.init,
@@ -191,6 +207,7 @@ def _build_with_scheme_loss(
         predictions=Predictions(predict, output_metrics, model_metrics, are_logits),
         routed_loss=loss,
         score=score if train.metrics else None,
+        scored_names=tuple(map(format_metric_name, train.metrics)),
     )
     # A user-defined loss gets this wrapper later, once its return type is known.
     if isinstance(train.loss, CrossEntropy) and train.loss.is_weighted:
@@ -208,18 +225,20 @@ def _build_with_user_loss(
         batch = widen_to_fp64(batch) if train.precision == "fp64" else batch
         return user_loss(model.merge(params), batch)
 
-    def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        per_example, aux = split_aux(map_over_examples(loss, params, batch))
-        return {"loss": per_example, **aux}
+    training_loss = loss_in_bf16(loss) if train.precision == "bf16" else loss
 
-    task = Task(
+    def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
+        # `add_evaluation` replaces this once it is known what the loss returns.
+        bound_loss = functools.partial(training_loss, params)
+        return measure_values(bound_loss, dict(batch), ["loss"])
+
+    return Task(
         init=model.init,
-        loss=loss,
+        loss=training_loss,
         measure=measure,
-        report=dict,
+        report=report_values,
         optimizer=optimizer,
         dims=model.dims,
         module=model.merge,
         export=model.export,
     )
-    return compute_in_bf16(task) if train.precision == "bf16" else task

@@ -31,6 +31,7 @@ from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.text import TextDataset
+from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.models import FunctionalModule, functionalize, make_module_factory
 from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task, make_mean_loss
@@ -89,7 +90,7 @@ def make_built_in_task(
                 f"the model of scheme `{scheme.name}` needs the shapes of its data: "
                 "pass the opened `data`"
             )
-        data = open_scheme_data(scheme, Path())
+        data, _ = flatten_dataset(open_scheme_data(scheme, Path()), train.precision)
     shapes = data.example_shapes()
     num_outputs = count_outputs(
         scheme, shapes, data.num_classes, is_user_loss=loss is not None

@@ -16,14 +16,16 @@ import optax
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
-from diamond.compiler.step.task import Batch, Mean, Params
+from diamond.compiler.step.batch_tree import Template, unflatten_batch
+from diamond.compiler.step.mean import Mean
+from diamond.compiler.step.task import Batch
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
 from diamond.runtime.tasks.targets import to_classes
 
 # A loss as users write it: (model, batch) -> scalar or `Mean`.
-LossFn = Callable[[Any, Batch], Any]
+LossFn = Callable[[Any, Any], Any]
 # (outputs, targets) -> one loss per example.
 ExampleLosses = Callable[[jax.Array, jax.Array], jax.Array | Mean]
 
@@ -95,7 +97,10 @@ def _apply_cross_entropy(
 
 
 def make_model_loss(
-    train: Train, num_outputs: int | None = None, group: DeviceGroup | None = None
+    train: Train,
+    num_outputs: int | None = None,
+    group: DeviceGroup | None = None,
+    inputs: Template = "x",
 ) -> LossFn:
     """Returns `train.loss` with the signature of a user-defined loss.
 
@@ -103,23 +108,17 @@ def make_model_loss(
         train: Training settings. Under bf16, inputs are rounded but targets are not.
         num_outputs: Output width of the unsharded model. Required with `group`.
         group: Tensor-parallel devices over which the logits may be sharded.
+        inputs: The arrays of a batch to pass to the model.
     """
     example_losses = make_example_losses(train.loss, num_outputs, group)
     is_bf16 = train.precision == "bf16"
 
     def loss(model: Any, batch: Batch) -> Any:
-        x = round_to_bf16(batch["x"]) if is_bf16 else batch["x"]
-        losses = example_losses(model(x), batch["y"])
+        x = unflatten_batch(inputs, batch)
+        losses = example_losses(model(round_to_bf16(x) if is_bf16 else x), batch["y"])
         return reduce_losses(apply_example_weights(losses, batch))
 
     return loss
-
-
-def map_over_examples(loss: Callable[..., Any], params: Params, batch: Batch) -> Any:
-    """Evaluates `loss(params, batch)` on each example and stacks the results."""
-    # The loss reduces over a batch, so it is given batches of one example.
-    batches = jax.tree.map(lambda array: array[:, None], dict(batch))
-    return jax.vmap(lambda example: loss(params, example))(batches)
 
 
 def apply_example_weights(losses: jax.Array | Mean, batch: Batch) -> jax.Array | Mean:

@@ -6,7 +6,6 @@ raw model outputs as well. The host collects them for the full held-out set and 
 `compute_metrics`, which uses NumPy and scikit-learn.
 """
 
-import functools
 import math
 from collections.abc import Sequence
 from typing import Any
@@ -16,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Mean, Params, Task
+from diamond.compiler.step.mean import Mean
+from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Task
 from diamond.compiler.step.weighted_loss import WEIGHT
 from diamond.dsl.legality.metrics import supports_loss
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
@@ -108,29 +108,6 @@ def check_metrics(train: Train) -> None:
             )
 
 
-def add_user_loss_metrics(task: Task, metrics: Sequence[Metric]) -> Task:
-    """Adds `metrics` to a task whose user-defined loss hides the model's outputs.
-
-    The metrics compare a separate call, `model(batch["x"])`, with `batch["y"]`.
-    """
-    if not metrics:
-        return task
-    make_module = task.module
-    assert make_module is not None
-
-    def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        if "x" not in batch or "y" not in batch:
-            raise ValueError(
-                "`metrics` compare the model's outputs for `x` with `y`, but a batch "
-                f"has {sorted(batch)}"
-            )
-        outputs = make_module(params)(batch["x"])
-        return {**task.measure(params, batch), PREDICTED: outputs}
-
-    score = functools.partial(compute_metrics, metrics, None)
-    return task._replace(measure=measure, score=score)
-
-
 def format_metric_name(metric: Metric) -> str:
     """Returns the key under which a metric is reported.
 
@@ -143,12 +120,12 @@ def format_metric_name(metric: Metric) -> str:
     return term_name(metric)
 
 
-def list_metrics(task: Task, train: Train, shapes: BatchShapes) -> list[str]:
+def list_metrics(task: Task, shapes: BatchShapes) -> list[str]:
     """Lists the metric names that an evaluation will report, by tracing only."""
     outputs = jax.eval_shape(task.measure, trace_model_state(task), dict(shapes))
-    extra_names = sorted(name for name in outputs if name not in ("loss", PREDICTED))
-    means = task.report(dict.fromkeys(["loss", *extra_names], 0.0))
-    return [*means, *map(format_metric_name, train.metrics)]
+    keys = sorted(outputs.keys() - {PREDICTED}, key=lambda key: (key != "loss", key))
+    means = task.report(dict.fromkeys(keys, 0.0))
+    return list(dict.fromkeys([*means, *task.scored_names]))
 
 
 def compute_metrics(

@@ -12,6 +12,7 @@ from typing import Any
 import jax
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import (
     EXAMPLE_INDICES,
     Batch,
@@ -34,6 +35,7 @@ def add_model_variables(
     model: FunctionalModule,
     user_loss: LossFn | None,
     make_shard: ShardFactory | None,
+    inputs: Template,
 ) -> Task:
     """Sets `task.variables`, if the model has variables other than parameters.
 
@@ -45,12 +47,15 @@ def add_model_variables(
         user_loss: Override of `train.loss`, or None.
         make_shard: Builds one device's shard of the model and its loss. If None, every
             device runs `model`.
+        inputs: The arrays of a batch that the scheme's loss passes to the model.
     """
     full_fns = model.variables
     if full_fns is None:
         return task
     casts = make_precision_casts(train.precision, is_user_loss=user_loss is not None)
-    full_loss = make_model_loss(train) if user_loss is None else user_loss
+    full_loss = (
+        make_model_loss(train, inputs=inputs) if user_loss is None else user_loss
+    )
 
     def make_loss(
         statistics_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED

@@ -21,7 +21,7 @@ from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
-from diamond.compiler.step.task import Batch, BatchShapes, Mean, Params, Task
+from diamond.compiler.step.task import Batch, BatchShapes, Params, Task
 from diamond.dsl.legality.finding import Finding, LegalityError
 from diamond.dsl.legality.parallelism.pipeline_module import (
     ModuleParts,
@@ -168,24 +168,12 @@ def check_stages(
 
     Raises:
         LegalityError: If the parts compute something different.
-        ValueError: If the loss is weighted or returns auxiliary values.
     """
     batch_size = min(NUM_EXAMPLES, *(x.shape[0] for x in shapes.values()))
     batch = make_batch_shapes(shapes, batch_size)
     params = task.abstract_params()
     # Trace the unsplit loss first, so that its errors are not blamed on the pipeline.
-    output = jax.eval_shape(task.loss, params, batch)
-    if type(output) is tuple:  # not `isinstance`, since `Mean` is a tuple too
-        raise ValueError(
-            "a pipeline does not support a loss that returns `aux`: return only the "
-            f"loss, or use `zero over {axis.name}`"
-        )
-    if task.weighted_loss is not None or isinstance(output, Mean):
-        raise ValueError(
-            "a pipeline computes each microbatch's loss separately, so it cannot sum "
-            "the weights of a `diamond.Mean`, or of `cross_entropy` with `weights` or "
-            f"`ignore`: use a plain mean over examples, or use `zero over {axis.name}`"
-        )
+    jax.eval_shape(task.loss, params, batch)
     _check_call(module, loss, trace_init(module.full.init), batch, axis)
 
     # Blocks must keep their input's shape, and `head` must feed the loss.

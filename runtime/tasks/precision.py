@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
-from diamond.compiler.step.task import Batch, Mean, Params, Task, split_aux
+from diamond.compiler.step.mean import Mean
+from diamond.compiler.step.task import Batch, Params, split_aux
 from diamond.runtime.models import FunctionalModule
 
 # Parameter dtypes that a model may be constructed with, the preferred one first.
@@ -88,25 +89,21 @@ def widen_init(
     return init
 
 
-def compute_in_bf16(task: Task) -> Task:
-    """Wraps a task with a user-defined loss to round parameters and batches to bf16."""
-
-    def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        metrics = task.measure(round_to_bf16(params), round_to_bf16(batch))
-        return {name: widen_to_fp32(values) for name, values in metrics.items()}
+def loss_in_bf16(fp32_loss: Callable[[Params, Batch], Any]) -> Callable[..., Any]:
+    """Wraps a user-defined loss to round parameters and batches to bf16."""
 
     def loss(params: Params, batch: Batch) -> Any:
-        output = task.loss(round_to_bf16(params), round_to_bf16(batch))
+        output = fp32_loss(round_to_bf16(params), round_to_bf16(batch))
         value, aux = split_aux(output)
         if isinstance(value, Mean):
             # The weight may be a large count, which bf16 cannot hold exactly.
-            fp32_value, _ = split_aux(task.loss(params, batch))
+            fp32_value, _ = split_aux(fp32_loss(params, batch))
             value = Mean(widen_to_fp32(value.sum), fp32_value.weight)
         else:
             value = widen_to_fp32(value)
         return (value, aux) if aux else value
 
-    return task._replace(loss=loss, measure=measure)
+    return loss
 
 
 def widen_to_fp64(tree: Any) -> Any:

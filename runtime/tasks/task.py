@@ -17,6 +17,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     order_stacked_blocks,
 )
 from diamond.compiler.passes.trace_task import assign_dim_names
+from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.legality.parallelism.pipeline_module import check_module_parts
@@ -49,6 +50,7 @@ def make_task(
     loss: LossFn | None = None,
     optimizer: optax.GradientTransformation | None = None,
     shapes: BatchShapes | None = None,
+    inputs: Template = "x",
 ) -> Task:
     """Builds the task of a scheme, with optional overrides from Python.
 
@@ -58,11 +60,12 @@ def make_task(
             `digits` or `text`.
         model: Overrides the scheme's model. Either an NNX module, whose current
             parameters become the initial ones, or a function `rngs -> module`. A
-            built-in loss calls the module with `batch["x"]`.
+            built-in loss calls the module with `inputs`.
         loss: Overrides the scheme's loss with a function `(model, batch) -> scalar`
             that averages over the examples.
         optimizer: Overrides the scheme's optimizer with an optax transformation.
         shapes: Batch shapes, needed to pipeline `model`. Defaults to the data's shapes.
+        inputs: The arrays of a batch that a built-in loss passes to `model`.
 
     Raises:
         ValueError: If the model, data and loss are incompatible.
@@ -98,9 +101,13 @@ def make_task(
     elif pipeline := next(iter_active_strategies(scheme, Pipeline), None):
         if shapes is None and data is not None:
             shapes = data.example_shapes()
-        task = _make_pipeline_task(scheme, pipeline, model, loss, optimizer, shapes)
+        task = _make_pipeline_task(
+            scheme, pipeline, model, loss, optimizer, shapes, inputs
+        )
     else:
-        task = build_task(scheme.train, functionalize(model), loss, optimizer)
+        task = build_task(
+            scheme.train, functionalize(model), loss, optimizer, inputs=inputs
+        )
         task = assign_dim_names(scheme, task)
     # Federated averaging can weight each site (data owner) by its number of examples.
     sites = data.counts if isinstance(data, SiteDataset) else ()
@@ -114,6 +121,7 @@ def _make_pipeline_task(
     loss: LossFn | None,
     optimizer: optax.GradientTransformation | None,
     shapes: BatchShapes | None,
+    inputs: Template,
 ) -> Task:
     """Builds the task of a user-defined model that is split into pipeline stages."""
     if shapes is None:
@@ -135,9 +143,9 @@ def _make_pipeline_task(
     # gives each stage its blocks.
     order = order_stacked_blocks(module.num_blocks, axis.size, strategy.chunks)
     stacked = with_stacked_blocks(module.full, order)
-    task = build_task(train, stacked, loss, optimizer, module.num_blocks)
+    task = build_task(train, stacked, loss, optimizer, module.num_blocks, inputs=inputs)
     casts = make_precision_casts(train.precision, is_user_loss=loss is not None)
-    loss_fn = make_model_loss(train) if loss is None else loss
+    loss_fn = make_model_loss(train, inputs=inputs) if loss is None else loss
 
     def pipeline_parts(
         axes: ModelAxes, statistics_axes: tuple[str, ...] = ()

@@ -8,23 +8,35 @@ different model, loss or optimizer can be detected.
 
 import functools
 import hashlib
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 import jax
 import optax
 from flax import nnx
 
+from diamond.compiler.step.batch_tree import Template, name_nodes
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.models import ModuleFactory
+from diamond.runtime.tasks.decomposition import ReadBatch
 from diamond.runtime.tasks.losses import LossFn
-from diamond.runtime.tasks.metrics import add_user_loss_metrics
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.tracing import inspect_module
-from diamond.runtime.tasks.user_loss import ReadBatch, check_user_loss
+from diamond.runtime.tasks.user_evaluation import LossEvaluation, add_evaluation
+from diamond.runtime.tasks.user_loss import adapt_loss, check_user_loss
+from diamond.runtime.tasks.user_metrics import (
+    Forward,
+    UserMetric,
+    add_score,
+    check_user_metrics,
+    keep_outputs,
+    score_user_metrics,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +47,15 @@ class UserParts:
         model: An NNX module, or a function `rngs -> module`.
         loss: A function `(model, batch) -> loss`, returning a scalar or `diamond.Mean`.
         optimizer: An optax transformation.
+        metrics: Functions `(outputs, batch) -> number` of all held-out examples.
+        forward: A function `(model, batch) -> outputs` for the metrics.
     """
 
     model: nnx.Module | ModuleFactory | None = None
     loss: LossFn | None = None
     optimizer: optax.GradientTransformation | None = None
+    metrics: Mapping[str, UserMetric] | None = None
+    forward: Forward | None = None
 
     def with_plugins(self, scheme: Scheme) -> "UserParts":
         """Fills unset fields with the plugin model and loss that the scheme names."""
@@ -56,6 +72,7 @@ class UserParts:
         data: Dataset | None,
         shapes: BatchShapes,
         read_batch: ReadBatch | None,
+        template: Template = None,
     ) -> Task:
         """Builds the task and checks any user-defined parts against a batch.
 
@@ -64,25 +81,54 @@ class UserParts:
             data: The opened dataset, or None if the user feeds batches directly.
             shapes: Shapes and dtypes of a batch.
             read_batch: Returns a real batch to test the loss on. None without data.
+            template: The user's tree for a batch. By default, a flat dict.
 
         Raises:
             ValueError: If the model, data, loss and optimizer are incompatible.
         """
-        build = functools.partial(
-            make_task, data=data, model=self.model, loss=self.loss, shapes=shapes
-        )
-        task = build(scheme, optimizer=self.optimizer)
+        template = {name: name for name in shapes} if template is None else template
+        metrics = {} if self.metrics is None else self.metrics
+        check_user_metrics(metrics)
+        if self.forward is not None and (
+            self.loss is None or not (metrics or scheme.train.metrics)
+        ):
+            raise ValueError(
+                "`forward` gives `metrics` the outputs of a model with a user-defined "
+                "`loss`: pass both, or omit it"
+            )
+        build = functools.partial(make_task, data=data, model=self.model, shapes=shapes)
+        if self.model is None and not {"x", "y"} <= shapes.keys():
+            raise ValueError(
+                f"a built-in model needs the arrays `x` and `y`, but a batch has "
+                f"{_list_names(shapes)}: use these names, or pass a custom `model`"
+            )
         if self.loss is None:
+            inputs = _find_inputs(template, shapes)
+            task = build(scheme, optimizer=self.optimizer, inputs=inputs)
             if self.model is not None:
                 _check_batch(task, shapes)
-            return task
+            if metrics:
+                score = score_user_metrics(metrics, template, None)
+                task = add_score(keep_outputs(task), score, metrics, shapes)
+            return task._replace(batch_template=template)
+        loss = adapt_loss(self.loss, template)
         # The numerical test of the loss needs more precision than bf16 offers.
-        exact_task = task
+        task = exact_task = build(scheme, loss=loss, optimizer=self.optimizer)
         if scheme.train.precision == "bf16":
             fp32_train = replace(scheme.train, precision="fp32")
-            exact_task = build(replace(scheme, train=fp32_train))
-        task = check_user_loss(task, exact_task, scheme, shapes, read_batch)
-        return add_user_loss_metrics(task, scheme.train.metrics)
+            exact_task = build(replace(scheme, train=fp32_train), loss=loss)
+        task, names, coupled = check_user_loss(
+            task, exact_task, scheme, shapes, read_batch
+        )
+        num_held_out = (
+            count_held_out(data) if data is not None and coupled - {"loss"} else 0
+        )
+        evaluation = LossEvaluation(
+            loss, names, coupled, shapes, template, num_held_out, metrics, self.forward
+        )
+        return add_evaluation(task, scheme, evaluation)._replace(
+            batch_template=template
+        )
 
     def describe(self, task: Task) -> dict[str, str]:
         """Summarizes each override, keyed by the scheme setting that it replaces.
@@ -109,16 +155,32 @@ class UserParts:
 NO_USER_PARTS = UserParts()
 
 
-def _check_batch(task: Task, shapes: BatchShapes) -> None:
-    """Checks that a user-defined model can be traced with the built-in loss."""
-    if "x" not in shapes or "y" not in shapes:
+def _list_names(shapes: BatchShapes) -> str:
+    return join_words(sorted(shapes), "and")
+
+
+def _find_inputs(template: Template, shapes: BatchShapes) -> Template:
+    """Returns the part of a batch that a built-in loss passes to the model."""
+    inputs = name_nodes(template).get("x")
+    if inputs is None or "y" not in shapes:
         raise ValueError(
             "the scheme's loss compares the model's outputs for `x` with `y`, but a "
-            f"batch has {join_words(sorted(shapes), 'and')}: use these names, or pass "
-            "a custom `loss`"
+            f"batch has {_list_names(shapes)}: use these names, or pass a custom `loss`"
         )
+    return inputs
+
+
+def _check_batch(task: Task, shapes: BatchShapes) -> None:
+    """Checks that a user-defined model can be traced with the built-in loss."""
+    assert task.predictions is not None
     params = task.abstract_params()
     try:
+        outputs = jax.eval_shape(task.predictions.predict, params, dict(shapes))
+        if not isinstance(outputs, jax.ShapeDtypeStruct):
+            raise ValueError(
+                f"it returns a {type(outputs).__name__}, and the scheme's loss needs "
+                "one array: pass a custom `loss`"
+            )
         jax.eval_shape(task.loss, params, dict(shapes))
     except (TypeError, ValueError) as error:
         arrays = [f"{name} {x.dtype}{list(x.shape)}" for name, x in shapes.items()]

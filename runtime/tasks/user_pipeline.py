@@ -18,7 +18,8 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BlockOutput,
     PipelineParts,
 )
-from diamond.compiler.step.task import Batch, Params
+from diamond.compiler.step.task import Batch, Metrics, Params, collect_metrics
+from diamond.compiler.step.weighted_loss import apply_weight_factor, pop_weight_factor
 from diamond.dsl.legality.parallelism.pipeline_module import ModuleParts
 from diamond.runtime.models.functional import (
     FunctionalModule,
@@ -95,7 +96,7 @@ def make_stage_parts(
 
     Args:
         module: Result of `split_module`.
-        loss: A function `(model, batch) -> scalar` that calls the model once.
+        loss: A function `(model, batch) -> loss` that calls the model once.
         casts: Dtype conversions for the configured precision.
         statistics_axes: Mesh axes over which batch statistics are reduced.
     """
@@ -136,10 +137,12 @@ def make_stage_parts(
 
     def head_loss(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
-    ) -> tuple[jax.Array, Params | None]:
+    ) -> tuple[Metrics, Params | None]:
         outputs, variables = run(ends, params, variables, batch, lambda m: m.head(x))
-        value = compute_loss_from_outputs(loss, outputs, casts.batch(batch))
-        return casts.loss(value), variables
+        factor, examples = pop_weight_factor(batch)
+        value = compute_loss_from_outputs(loss, outputs, casts.batch(examples))
+        value = jax.tree.map(casts.loss, value)
+        return collect_metrics(apply_weight_factor(value, factor)), variables
 
     return PipelineParts(embed, block, head_loss)
 

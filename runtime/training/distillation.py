@@ -95,7 +95,7 @@ def compile_student(
     predictions = teacher_task.predictions
     assert predictions is not None and scheme.distill is not None
 
-    def predict_teacher(member_params: Params, batch: Batch) -> jax.Array:
+    def predict_teacher(member_params: Params, batch: Batch) -> Any:
         outputs = jax.vmap(predictions.predict, (0, None))(member_params, batch)
         return average_predictions(outputs, are_logits=True)
 

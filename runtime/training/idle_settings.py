@@ -7,6 +7,7 @@ import numpy as np
 from diamond.dsl.vocabulary import CrossEntropy, Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.user_datasets import count_held_out
 
 MAX_BATCHES = 100
 
@@ -14,7 +15,7 @@ MAX_BATCHES = 100
 def describe_idle_settings(train: Train, data: Dataset) -> Iterator[str]:
     """Yields a warning for each setting of `train` that `data` defeats."""
     criteria = [name for name in ("keep", "stop") if getattr(train, name) is not None]
-    if criteria and not _has_held_out(data):
+    if criteria and not count_held_out(data):
         for name in criteria:
             yield (
                 f"`{name}` has no effect, because no data is held out: set `held_out`, "
@@ -30,9 +31,3 @@ def describe_idle_settings(train: Train, data: Dataset) -> Iterator[str]:
                 f"every target of the first {len(steps)} batches is {ignore}, which "
                 "the loss ignores, so they teach nothing: check `ignore` and the data"
             )
-
-
-def _has_held_out(data: Dataset) -> bool:
-    if isinstance(data, SiteDataset):
-        return any(site.num_held_out for site in data.counts)
-    return any(len(array) for array in data.held_out().values())

@@ -27,6 +27,7 @@ from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.progress import Progress
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.metrics import list_metrics
+from diamond.runtime.training import preflight
 from diamond.runtime.training.daily_limit import enforce_policy
 from diamond.runtime.training.distillation import (
     compile_student,
@@ -111,10 +112,13 @@ def run_session(
     criteria = [rule for rule in (scheme.train.keep, stop) if rule is not None]
     if criteria:
         shapes = session.data.example_shapes()
-        check_metrics(criteria, list_metrics(session.task, scheme.train, shapes))
+        check_metrics(criteria, list_metrics(session.task, shapes))
     with fail_together(peers):
         for warning in describe_idle_settings(scheme.train, session.data):
             progress.note(f"warning: {warning}")
+        for note in preflight.describe_directions(scheme.train):
+            progress.note(note)
+        preflight.check_data(session.data, session.task, steps)
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         digests = session.data.fingerprint.digests
         meta = describe_run(scheme, session.engine, digests, session.user_parts)
@@ -128,6 +132,9 @@ def run_session(
         else:
             engine = session.make_reference_engine()
             count_bytes = None  # It only simulates communication, so log no traffic.
+        if session.has_user_metrics:
+            with progress.show_activity("trying the metrics"):
+                preflight.try_evaluation(engine, session.data, scheme.train.seed)
         result = train(
             engine,
             _select_local_data(session, engine),

@@ -32,6 +32,7 @@ from diamond.compiler.program.overlap_plan import (
     split_devices,
 )
 from diamond.compiler.program.program import Program
+from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.sites import find_site_axis
 from diamond.dsl.vocabulary import Epochs, Quorum, Scheme, Table
@@ -48,6 +49,8 @@ from diamond.runtime.data.explain import (
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
 from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.user_data import PAD_TO
+from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.failures import (
     Failure,
     InvalidSchemeError,
@@ -62,6 +65,7 @@ from diamond.runtime.processes.peers import (
     gather_results,
 )
 from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.muon import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
@@ -92,6 +96,7 @@ class Session:
             the scheme field that each replaces.
         inputs: Preprocessing and pretrained-model files, for inference and export.
         counts_epochs: Whether the user gave the length of the run in epochs.
+        has_user_metrics: Whether evaluations call functions of the user.
     """
 
     scheme: Scheme
@@ -104,6 +109,7 @@ class Session:
     user_parts: Mapping[str, str] = field(default_factory=dict)
     inputs: Mapping[str, Any] = field(default_factory=dict)
     counts_epochs: bool = False
+    has_user_metrics: bool = False
 
     @cached_property
     def plan(self) -> Plan:
@@ -247,6 +253,7 @@ def open_session(
     )
     with format_1.activate(is_format_1):
         data = _load_data(scheme, root, user_data, peers, note)
+    data, template = flatten_dataset(data, scheme.train.precision)
     counts_epochs = isinstance(scheme.train.steps, Epochs)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
@@ -276,8 +283,12 @@ def open_session(
 
     with wrap_value_errors():
         user_parts = user_parts.with_plugins(scheme)
-        task = _build_task(scheme, root, data, user_parts)
+        task = _build_task(scheme, root, data, template, user_parts)
         inputs = dict(data.fingerprint.preprocessing)
+        if PAD_TO in inputs:
+            inputs[CALL] = describe_call(
+                user_parts.loss, template, data.example_shapes()
+            )
         if pretrained := encode_files(scheme, root, inputs.get("tokenizer")):
             inputs["pretrained"] = pretrained
         description = user_parts.describe(task)
@@ -299,6 +310,7 @@ def open_session(
             user_parts=description,
             inputs=inputs,
             counts_epochs=counts_epochs,
+            has_user_metrics=bool(user_parts.metrics),
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
@@ -322,17 +334,24 @@ def _load_data(
 
 
 def _build_task(
-    scheme: Scheme, root: Path, data: Dataset, user_parts: UserParts
+    scheme: Scheme, root: Path, data: Dataset, template: Template, user_parts: UserParts
 ) -> Task:
     """Builds the model, loss and optimizer, starting from any pretrained weights."""
     if scheme.distill is not None and user_parts.model is not None:
         raise InvalidSchemeError(
             "`distill` supports only built-in models: remove it, or use one of them"
         )
+    if scheme.distill is not None and (user_parts.loss or user_parts.metrics):
+        raise InvalidSchemeError(
+            "`distill` supports only the scheme's loss and metrics: remove it, or use "
+            "those"
+        )
     # A process that holds only its own site's data cannot read a full sample batch.
     has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
     read_batch = (lambda: data.batch_at(0)) if has_all_data else None
-    task = user_parts.make_task(scheme, data, data.example_shapes(), read_batch)
+    task = user_parts.make_task(
+        scheme, data, data.example_shapes(), read_batch, template
+    )
     return start_from_weights(task, scheme, root)
 
 

@@ -30,13 +30,14 @@ class PipelineParts(NamedTuple):
         block: `(params, variables, x, batch) -> ((y, aux_loss), variables)`. Applies
             one unstacked block. `y` has the shape of `x`, and `aux_loss` is added to
             the microbatch's mean loss unless None. Stateless models get no `batch`.
-        head_loss: `(params, variables, y, batch) -> (loss, variables)`. Computes the
-            microbatch's mean loss from the output of the last block.
+        head_loss: `(params, variables, y, batch) -> (metrics, variables)`. Computes
+            the microbatch's mean "loss", and any auxiliary metrics, from the output of
+            the last block.
     """
 
     embed: Callable[[Any, Any, Any], tuple[jax.Array, Any]]
     block: Callable[[Any, Any, jax.Array, Any], tuple[BlockOutput, Any]]
-    head_loss: Callable[[Any, Any, jax.Array, Any], tuple[jax.Array, Any]]
+    head_loss: Callable[[Any, Any, jax.Array, Any], tuple[dict[str, Any], Any]]
 
 
 def order_stacked_blocks(

@@ -32,9 +32,9 @@ from diamond.compiler.parallelism.stages.ticks import BranchScopes, TickRange
 
 
 class StageSums(NamedTuple):
-    """The loss and parameter gradients accumulated over microbatches."""
+    """The metrics and parameter gradients accumulated over microbatches."""
 
-    loss: jax.Array
+    metrics: dict[str, Any]
     end_grads: Any
     block_grads: Any
 
@@ -50,7 +50,7 @@ class StageCarry(NamedTuple):
     """The carry of the scan over ticks. Each buffer has the shape `[slots, ...]`.
 
     Attributes:
-        sums: The loss and gradients so far.
+        sums: The metrics and gradients so far.
         inputs: Buffer of chunk inputs received from the previous stage.
         gradients: Buffer of output cotangents received from the next stage.
         residuals: Buffers that B fills for W. Empty unless the backward pass is split.
@@ -104,9 +104,9 @@ class Stage:
         )
         grads = jax.tree.map(jnp.zeros_like, (self.end_params, self.block_params))
         head_args = self.end_params, self.variables.ends, x, self._read_microbatch(0)
-        loss, _ = jax.eval_shape(self.parts.head_loss, *head_args)
+        metrics, _ = jax.eval_shape(self.parts.head_loss, *head_args)
         return StageCarry(
-            StageSums(jnp.zeros((), loss.dtype), *grads),
+            StageSums(jax.tree.map(jnp.zeros_like, metrics), *grads),
             jnp.zeros((slots.num_inputs, *x.shape), x.dtype),
             jnp.zeros((slots.num_gradients, *x.shape), x.dtype),
             [jnp.zeros((slots.num_residuals, *r.shape), r.dtype) for r in residuals],
@@ -236,15 +236,17 @@ class Stage:
         y, aux_loss = out
 
         def head(end_params: Any, y: jax.Array) -> tuple[jax.Array, Any]:
-            return self.parts.head_loss(end_params, end_vars, y, microbatch)
+            result = self.parts.head_loss(end_params, end_vars, y, microbatch)
+            return result[0]["loss"], result
 
         def backprop_head() -> tuple[StageSums, Any, jax.Array]:
-            loss, vjp_fn, new_vars = jax.vjp(head, self.end_params, y, has_aux=True)
+            loss, vjp_fn, result = jax.vjp(head, self.end_params, y, has_aux=True)
+            metrics, new_vars = result
             # Scaling the seed cotangent scales the gradients of all stages.
             grads, dy = vjp_fn(jnp.full_like(loss, fraction * self.grad_scale))
             grads = jax.tree.map(jnp.add, sums.end_grads, grads)
-            new_sums = sums._replace(loss=sums.loss + loss * fraction, end_grads=grads)
-            return new_sums, new_vars, dy
+            metrics = jax.tree.map(lambda s, x: s + x * fraction, sums.metrics, metrics)
+            return sums._replace(metrics=metrics, end_grads=grads), new_vars, dy
 
         def read_cotangent() -> tuple[StageSums, Any, jax.Array]:
             return sums, end_vars, _read_slot(carry.gradients, tick.gradient_slot)
@@ -255,9 +257,13 @@ class Stage:
         )
         if aux_loss is None:
             return new_sums, new_vars, (dy, None)
-        loss = new_sums.loss + (aux_loss * fraction).astype(new_sums.loss.dtype)
+        loss = new_sums.metrics["loss"]
+        metrics = {
+            **new_sums.metrics,
+            "loss": loss + (aux_loss * fraction).astype(loss.dtype),
+        }
         d_aux_loss = jnp.full_like(aux_loss, fraction * self.grad_scale)
-        return new_sums._replace(loss=loss), new_vars, (dy, d_aux_loss)
+        return new_sums._replace(metrics=metrics), new_vars, (dy, d_aux_loss)
 
     def _backprop_input(
         self, scopes: BranchScopes, carry: StageCarry, tick: StageTick, dx: jax.Array

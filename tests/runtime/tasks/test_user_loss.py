@@ -20,16 +20,13 @@ from diamond.dsl.vocabulary import (
     Local,
     Parallel,
     ParameterServer,
-    Pipeline,
     Replicas,
     Scheme,
     StaleSynchronous,
-    Tensor,
     Train,
     Zero,
 )
 from diamond.runtime.reference import ReferenceEngine
-from tests.helpers.modules import Ladder
 
 EXAMPLES, WIDTH = 16, 5
 SGD = Call("sgd", (("learning_rate", 0.1), ("momentum", 0.9)))
@@ -201,8 +198,11 @@ def test_what_is_no_mean_is_told_where_a_batch_is_taken_in_parts(loss) -> None:
     state, data = program.init(jax.random.key(0)), batch_at(1)
     expected = float(loss(program.model(state), data))
     assert program.evaluate(state, data)["loss"] == pytest.approx(expected, rel=1e-5)
-    with pytest.raises(ValueError, match="full batches of 16, not 11"):
-        program.evaluate(state, {name: array[:11] for name, array in data.items()})
+    # A short last batch is evaluated as it is, and counts for its examples.
+    rest = {name: array[:11] for name, array in batch_at(2).items()}
+    both = {name: np.concatenate([data[name], rest[name]]) for name in data}
+    expected = (16 * expected + 11 * float(loss(program.model(state), rest))) / 27
+    assert program.evaluate(state, both)["loss"] == pytest.approx(expected, rel=1e-5)
 
 
 def counted(labels_of):
@@ -288,27 +288,6 @@ def test_a_weight_of_the_model_is_refused() -> None:
 
     with pytest.raises(ValueError, match="compute it from the batch alone"):
         compiled("one", loss)
-
-
-@pytest.mark.parametrize("strategy", [Pipeline("gpipe", microbatches=2), Tensor()])
-def test_a_quotient_is_refused_where_its_weights_are_not_added_up(strategy) -> None:
-    def loss(model, batch):
-        squares = (model(batch["x"]) - batch["y"]) ** 2
-        return diamond.Mean(jnp.sum(squares), jnp.float32(squares.size))
-
-    scheme = dataclasses.replace(
-        scheme_of("one", "fp32"),
-        mesh=(Axis("chip", 2),),
-        parallelism=(Parallel(strategy, "chip"),),
-        shards=(diamond.Shard("*up/kernel", ("_", "mlp")),)
-        if isinstance(strategy, Tensor)
-        else (),
-    )
-    batch = {name: np.ones((4, 8), np.float32) for name in "xy"}
-    with pytest.raises(
-        ValueError, match=r"cannot sum the weights of a `diamond\.Mean`"
-    ):
-        diamond.compile(scheme, model=Ladder, loss=loss, batch=batch)
 
 
 @pytest.mark.slow

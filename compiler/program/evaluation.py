@@ -1,0 +1,78 @@
+"""Evaluates a program's model on any number of examples, batch by batch."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
+
+from diamond.compiler.program.batches import count_examples, pad_examples, put_batch
+from diamond.compiler.program.executables import Executables
+from diamond.compiler.step.task import PREDICTED, BatchShapes, Params, Task
+
+
+def evaluate_examples(
+    task: Task,
+    executables: Executables,
+    params: Params,
+    data: Mapping[str, Any],
+    parts: Sequence[Any],
+) -> list[dict[str, float]]:
+    """Implements `Program.evaluate_parts` for consolidated parameters and flat data."""
+    data = {name: np.asarray(array) for name, array in data.items()}
+    check_example_shapes(data, executables.batch_shapes, "the data to evaluate")
+    metrics = _measure_examples(task, executables, params, data)
+    outputs = metrics.pop(PREDICTED, None)
+
+    def report(rows: Any) -> dict[str, float]:
+        means = {key: x[rows].mean(dtype=np.float64) for key, x in metrics.items()}
+        return task.report({key: float(x) for key, x in means.items()})
+
+    overall = report(slice(None))
+    # Metrics that are not per-example means need all outputs at once.
+    if task.score is not None:
+        overall = overall | task.score(outputs, data, overall["loss"])
+    return [overall, *(report(rows) for rows in parts)]
+
+
+def check_example_shapes(
+    data: Mapping[str, Any], shapes: BatchShapes, subject: str
+) -> None:
+    """Raises `ValueError` unless `data` has examples of the shapes that a batch has."""
+    for name, expected in shapes.items():
+        if (shape := np.shape(data[name])[1:]) != expected.shape[1:]:
+            raise ValueError(
+                f"an example of {subject} has `{name}` of shape {shape}, but training "
+                f"has {expected.shape[1:]}: pad or crop both to the same shape"
+            )
+
+
+def _measure_examples(
+    task: Task, executables: Executables, params: Params, data: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Returns each metric per example, and any outputs of the model."""
+    num_examples = count_examples(data)
+    batch_size = next(iter(executables.batch_shapes.values())).shape[0]
+    replicated = NamedSharding(executables.meshes[0], PartitionSpec())
+    chunks = []
+    for start in range(0, num_examples, batch_size):
+        batch = {name: x[start : start + batch_size] for name, x in data.items()}
+        num_rows = min(batch_size, num_examples - start)
+        shapes, shardings = executables.batch_shapes, executables.eval_shardings
+        if task.measures_batches and num_rows < batch_size:
+            # Padding would count towards the values of the batch, and the devices
+            # cannot divide just any number of examples.
+            shapes = {
+                name: jax.ShapeDtypeStruct((num_rows, *x.shape[1:]), x.dtype)
+                for name, x in shapes.items()
+            }
+            shardings = dict.fromkeys(shapes, replicated)
+        else:
+            batch = {name: pad_examples(x, batch_size) for name, x in batch.items()}
+        values = executables.measure(params, put_batch(batch, shapes, shardings))
+        chunks.append(jax.tree.map(np.asarray, values))
+    metrics: dict[str, Any] = jax.tree.map(
+        lambda *values: np.concatenate(values)[:num_examples], *chunks
+    )
+    return metrics

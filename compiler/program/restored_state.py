@@ -1,0 +1,71 @@
+"""Accepts a training state that the user has saved and loaded in any way."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding
+
+from diamond.compiler.step.state import State
+
+
+def place_state(state: Any, get_target: Callable[[], State]) -> State:
+    """Returns the state on the program's devices, copying it there if it is not.
+
+    Args:
+        state: A `State` of the program, of NumPy arrays, or of arrays on one device.
+        get_target: Returns `Program.abstract_state`, which takes a trace.
+
+    Raises:
+        ValueError: If the state is not one of this program, or has been donated.
+    """
+    if not isinstance(state, State):
+        raise ValueError(
+            f"expected a `diamond.State`, not a {type(state).__name__}: restore it "
+            "with the result of `program.init` as the target"
+        )
+    leaves = jax.tree.leaves(state._replace(step=None))  # type: ignore[arg-type]
+    if any(isinstance(leaf, jax.Array) and leaf.is_deleted() for leaf in leaves):
+        raise ValueError(
+            "this state was donated to an earlier `step`: use the state that it "
+            "returned"
+        )
+    if all(map(_is_on_mesh, leaves)):
+        return state
+    step = np.asarray(state.step, np.int32)
+    target = get_target()._replace(step=None)  # type: ignore[arg-type]
+    state = state._replace(step=None)  # type: ignore[arg-type]
+    structure: Any = jax.tree.structure(target)
+    if structure != jax.tree.structure(state):
+        raise ValueError(
+            "this state has other parts than the program's: compile the scheme, model "
+            "and optimizer that it was saved with"
+        )
+    placed: State = jax.tree.map_with_path(_place_array, target, state)
+    return placed._replace(step=step)
+
+
+def _is_on_mesh(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array) and isinstance(leaf.sharding, NamedSharding)
+
+
+def _place_array(path: Any, target: jax.ShapeDtypeStruct, leaf: Any) -> jax.Array:
+    if _is_on_mesh(leaf):
+        placed: jax.Array = leaf
+        return placed
+    array = np.asarray(leaf)
+    if array.dtype.kind == "V" and array.itemsize == target.dtype.itemsize:
+        array = array.view(target.dtype)  # `np.savez` forgets types such as bfloat16.
+    if (array.shape, array.dtype) != (target.shape, target.dtype):
+        name = jax.tree_util.keystr(path, simple=True, separator="/")
+        raise ValueError(
+            f"`{name}` of this state is {array.dtype}{list(array.shape)}, but the "
+            f"program has {target.dtype}{list(target.shape)}: compile the scheme and "
+            "model that it was saved with"
+        )
+    assert target.sharding is not None
+    # A CPU would otherwise share the caller's memory, which the next step overwrites.
+    return jax.make_array_from_callback(
+        array.shape, target.sharding, lambda index: np.array(array[index])
+    )

@@ -1,0 +1,184 @@
+"""Converts the columns that a Python program supplies to arrays, and pads sequences."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from diamond.compiler.step.batch_tree import PAIR_NAMES, Template
+from diamond.dsl.diagnostics.wording import join_words, shorten
+from diamond.runtime.data.dataset import Batch
+
+Lengths = Mapping[str, int]  # The length to pad to, by the name of an array.
+Examples = list[tuple[int, Any]]  # The row and the array of each example.
+
+
+class Padded(NamedTuple):
+    """Sequences of varying length in a batch of `diamond.dataset(pad_to=...)`.
+
+    Attributes:
+        values: The sequences followed by zeros, `[examples, length, ...]`.
+        mask: Booleans `[examples, length]`, which are False for the padding.
+    """
+
+    values: Any
+    mask: Any
+
+
+def check_lengths(pad_to: Mapping[Any, int] | None, template: Template) -> Lengths:
+    """Returns the argument `pad_to`, keyed by the names of a template."""
+    names = jax.tree.leaves(template)
+    if not isinstance(pad_to, Mapping | None):
+        raise ValueError(
+            f'`pad_to` names arrays: write `pad_to={{"{names[0]}": {pad_to}}}`'
+        )
+    lengths = {}
+    for key, length in (pad_to or {}).items():
+        name = str(key) if str(key) in names else PAIR_NAMES.get(str(key))
+        if name not in names:
+            known = join_words(names, "and")
+            raise ValueError(f"`pad_to` names `{key}`, but the data has {known}")
+        if not isinstance(length, int | np.integer) or length < 1:
+            raise ValueError(f"`pad_to` needs a length for `{key}`, not {length!r}")
+        lengths[str(name)] = int(length)
+    return lengths
+
+
+def add_masks(template: Template, lengths: Lengths) -> Template:
+    """Returns the template of the batches that `convert_columns` makes."""
+    if isinstance(template, dict):  # `jax.tree.map` would sort a table's columns.
+        return {key: add_masks(part, lengths) for key, part in template.items()}
+    return jax.tree.map(lambda x: _name_parts(x) if x in lengths else x, template)
+
+
+def _name_parts(name: str) -> Padded:
+    return Padded(f"{name}/values", f"{name}/mask")
+
+
+def convert_columns(
+    columns: Mapping[str, Any], lengths: Lengths, rows: Sequence[int] | None = None
+) -> Batch:
+    """Converts columns to NumPy arrays of the types that they have.
+
+    Args:
+        columns: Arrays, or sequences with one entry per example.
+        lengths: The columns to pad, each of which becomes values and a mask.
+        rows: The number by which errors name each example. By default, its position.
+
+    Raises:
+        ValueError: If a column is not numeric, or its examples do not fit one shape.
+
+    Example:
+        >>> convert_columns({"a": [[7], [8, 9]]}, {"a": 3})["a/values"].tolist()
+        [[7, 0, 0], [8, 9, 0]]
+    """
+    batch: Batch = {}
+    for name, column in columns.items():
+        if name in lengths:
+            padded = _pad(name, _convert_each(name, column, rows), lengths[name])
+            batch.update(zip(_name_parts(name), padded, strict=True))
+        elif (array := _to_numbers(column)) is not None:
+            batch[name] = array
+        else:
+            batch[name] = _stack(name, _convert_each(name, column, rows))
+    return batch
+
+
+def _to_numbers(value: Any) -> Any:
+    """Returns an array of booleans or real numbers, or None if `value` is not one."""
+    try:
+        array = np.asarray(value)
+        if array.dtype == object:  # as pandas gives for mixed and nullable columns
+            array = np.asarray(array.tolist())
+    except ValueError:  # The lengths vary.
+        return None
+    except (TypeError, RuntimeError):  # e.g. a tensor on a GPU
+        return None
+    # NumPy does not know that types such as bfloat16 are numbers.
+    is_number = jax.numpy.issubdtype(array.dtype, np.number) or array.dtype == bool
+    if not is_number or array.dtype.kind == "m":
+        return None
+    return array if array.dtype.isnative else array.astype(array.dtype.newbyteorder())
+
+
+def _convert_each(name: str, column: Any, rows: Sequence[int] | None) -> Examples:
+    """Converts a column's examples separately."""
+    if hasattr(column, "to_pylist"):  # Arrow
+        column = column.to_pylist()
+    elif hasattr(column, "columns") or hasattr(column, "to_numpy"):
+        column = column.to_numpy()
+    if isinstance(column, str) or not hasattr(column, "__len__"):
+        raise ValueError(_explain_value(f"`{name}`", column))
+    examples = []
+    for row, value in zip(
+        range(len(column)) if rows is None else rows, column, strict=True
+    ):
+        if (array := _to_numbers(value)) is None:
+            raise ValueError(_explain_value(f"`{name}` of example {row}", value))
+        examples.append((row, array))
+    return examples
+
+
+def _explain_value(place: str, value: Any) -> str:
+    advice = "convert it to a NumPy array of numbers with one shape"
+    if value is None or type(value).__name__ in ("NAType", "NaTType"):
+        advice = "fill in the missing values, or drop their examples"
+    elif isinstance(value, str | bytes):
+        advice = "encode texts as numbers, or leave them out"
+    elif isinstance(value, np.generic):
+        value = value.item()
+    return f"{place} is {shorten(' '.join(repr(value).split()), 60)}: {advice}"
+
+
+def _stack(name: str, examples: Examples) -> Any:
+    first_row, first = examples[0]
+    for row, array in examples:
+        if array.shape != first.shape:
+            advice = "resize the examples to one shape"
+            if array.ndim == first.ndim and array.shape[1:] == first.shape[1:]:
+                longest = max(len(x) for _, x in examples if x.ndim)
+                advice = f'pad them to a length, as in `pad_to={{"{name}": {longest}}}`'
+            raise ValueError(
+                f"`{name}` has shape {first.shape} in example {first_row} and "
+                f"{array.shape} in example {row}: {advice}"
+            )
+    return np.stack([array for _, array in examples])
+
+
+def _pad(name: str, examples: Examples, length: int) -> Padded:
+    # An empty list has neither a type nor further dims.
+    filled = [(row, array) for row, array in examples if array.size] or examples
+    first_row, first = filled[0]
+    for row, array in filled:
+        if not array.ndim or array.shape[1:] != first.shape[1:]:
+            raise ValueError(
+                f"`{name}` has shape {first.shape} in example {first_row} and "
+                f"{array.shape} in example {row}, but `pad_to` pads only the first dim "
+                "of a sequence"
+            )
+        if len(array) > length:
+            longest = max(len(x) for _, x in filled if x.ndim)
+            raise ValueError(
+                f"`{name}` of example {row} has length {len(array)}, but `pad_to` is "
+                f"{length}: shorten the examples, or pad to at least {longest}"
+            )
+    dtype = np.result_type(*{array.dtype for _, array in filled})
+    values = np.zeros((len(examples), length, *first.shape[1:]), dtype)
+    mask = np.zeros(values.shape[:2], bool)
+    for position, (_, array) in enumerate(examples):
+        if array.size:
+            values[position, : len(array)], mask[position, : len(array)] = array, True
+    return Padded(values, mask)
+
+
+def count_rows(batch: Mapping[str, Any]) -> int:
+    """Returns the length of a batch's arrays, which must be one positive number."""
+    shapes = {name: np.shape(array) for name, array in batch.items()}
+    sizes = {shape[0] if shape else 0 for shape in shapes.values()}
+    if len(sizes) != 1 or 0 in sizes:
+        raise ValueError(
+            "the arrays of a batch need a row for each example, and the same number of "
+            f"examples (at least one), but their shapes are {shapes}"
+        )
+    return sizes.pop()

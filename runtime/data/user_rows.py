@@ -1,0 +1,155 @@
+"""Gives the data of a Python program one interface: arrays by row numbers.
+
+The data is a tree of arrays, or a *map-style* dataset: an object with `__len__` and
+`__getitem__`, as PyTorch, Hugging Face `datasets` and Grain have. None of these
+libraries is imported.
+"""
+
+import dataclasses
+import sys
+from collections.abc import Callable, Container, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from diamond.compiler.step.batch_tree import (
+    MAX_GROUP,
+    Template,
+    flatten_batch,
+    list_children,
+    make_template,
+    name_leaves,
+)
+from diamond.runtime.data.dataset import Batch, select_rows
+from diamond.runtime.data.sampling import Integers, make_permutation
+from diamond.runtime.data.user_arrays import Lengths, convert_columns, count_rows
+
+# How much of a map-style dataset is read before training, to find faults early.
+MAX_SCANNED_EXAMPLES = 20_000
+MAX_SCANNED_BYTES = 64 * 2**20
+
+
+@dataclasses.dataclass(frozen=True)
+class Rows:
+    """Examples that can be read by number.
+
+    Attributes:
+        count: Number of examples.
+        read: Returns the examples with the given numbers, in their original dtypes.
+        arrays: All examples if they are in memory, and otherwise None.
+    """
+
+    count: int
+    read: Callable[[Integers], Batch]
+    arrays: Batch | None = None
+
+
+def is_map_style(source: Any) -> bool:
+    """Returns whether `source[i]` is an example, rather than a part of a batch."""
+    if isinstance(source, list):
+        # `[x, y]` is a batch.
+        lengths = {getattr(part, "shape", ())[:1] for part in source[: MAX_GROUP + 1]}
+        return not (len(source) <= MAX_GROUP and len(lengths) == 1) or (
+            min(lengths) <= (MAX_GROUP,)
+        )
+    is_tree = isinstance(source, Mapping | tuple) or hasattr(source, "__array__")
+    is_sized = hasattr(source, "__len__") and hasattr(source, "__getitem__")
+    return is_sized and not is_tree and not isinstance(source, str | bytes)
+
+
+def find_template(source: Any, subject: str) -> Template:
+    """Returns the structure that batches of a tree or a map-style dataset have.
+
+    Raises:
+        ValueError: If `source` is neither. The message calls it `subject`.
+    """
+    if is_map_style(source):
+        if not len(source):
+            raise ValueError(f"{subject} has no examples")
+        if len(source) == sys.maxsize:  # Grain's length of an endless dataset
+            raise ValueError(f"{subject} is endless: leave repeating it to Diamond")
+        example = source[0]
+        if type(example) is list and not any(hasattr(x, "shape") for x in example):
+            return "x"
+        return name_leaves(example, _is_example_array)
+    children = list_children(source)
+    if children is None and not hasattr(source, "shape"):
+        advice = (
+            "pass arrays, a dataset with `__len__` and `__getitem__`, or a function"
+        )
+        if is_map_style(getattr(source, "dataset", None)):
+            advice = "pass its `dataset`, since Diamond shuffles and batches it"
+        name = type(source).__name__
+        raise ValueError(f"{subject} of type {name} cannot be read by row: {advice}")
+    for key, child in (children or {}).items():
+        if is_map_style(child) and len(child) and isinstance(child[0], Mapping):
+            raise ValueError(
+                f"`{key}` of {subject} holds whole examples: pass it as the dataset, "
+                "and any other split as `held_out`"
+            )
+    return make_template(source)
+
+
+def _is_example_array(node: Any) -> bool:
+    if isinstance(node, list):
+        return not (node and isinstance(node[0], Mapping))
+    return hasattr(node, "__array__") or list_children(node) is None
+
+
+def open_rows(
+    source: Any,
+    template: Template,
+    lengths: Lengths,
+    subject: str,
+    names: Container[str] | None = None,
+) -> Rows:
+    """Opens a tree of arrays or a map-style dataset.
+
+    Args:
+        source: The user's data.
+        template: The structure that it must have, before padding.
+        lengths: The arrays to pad.
+        subject: What errors call the data.
+        names: The arrays to read, or None for all.
+
+    Raises:
+        ValueError: If the data has another structure, or cannot be made into arrays.
+            For a map-style dataset, `Rows.read` raises it.
+    """
+    wanted = [n for n in jax.tree.leaves(template) if names is None or n in names]
+    if not is_map_style(source):
+        columns = flatten_batch(template, source, subject)
+        arrays = convert_columns({name: columns[name] for name in wanted}, lengths)
+        return Rows(count_rows(arrays), lambda rows: select_rows(arrays, rows), arrays)
+
+    def read(rows: Integers) -> Batch:
+        numbers = rows.tolist()  # Not every library takes NumPy's integers.
+        # Hugging Face reads several rows at once much faster than one by one.
+        read_many = getattr(source, "__getitems__", None)
+        examples = read_many(numbers) if read_many else [source[i] for i in numbers]
+        if not isinstance(examples, list):  # The method has collated them already.
+            examples = [source[i] for i in numbers]
+        for number, example in zip(numbers, examples, strict=True):
+            if example is None:  # as after Grain's `filter`
+                raise ValueError(
+                    f"example {number} of {subject} is None: select the examples by "
+                    "their numbers instead of filtering them"
+                )
+        flat = [
+            flatten_batch(template, example, f"example {number} of {subject}")
+            for number, example in zip(numbers, examples, strict=True)
+        ]
+        columns = {name: [example[name] for example in flat] for name in wanted}
+        return convert_columns(columns, lengths, numbers)
+
+    return Rows(len(source), read)
+
+
+def scan_rows(rows: Rows) -> Batch:
+    """Reads a small dataset completely, and a random sample of a large one."""
+    order = make_permutation(0, 1, rows.count)[:MAX_SCANNED_EXAMPLES]
+    first = rows.read(order[:1])
+    example_bytes = max(1, sum(array.nbytes for array in first.values()))
+    # In one call, so that an error about varying shapes knows the longest example.
+    return rows.read(np.sort(order[: max(2, MAX_SCANNED_BYTES // example_bytes)]))

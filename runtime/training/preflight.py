@@ -1,0 +1,59 @@
+"""Finds problems with a user's data and metrics before the first step is taken."""
+
+from collections.abc import Iterator
+
+import jax
+
+from diamond.compiler.step.task import Task
+from diamond.dsl.vocabulary import Train
+from diamond.dsl.vocabulary.evaluation import is_lower_better
+from diamond.dsl.vocabulary.tables import term_name
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import make_batch_shapes
+from diamond.runtime.data.user_datasets import FunctionDataset, count_held_out
+from diamond.runtime.failures import InvalidSchemeError, format_reason
+from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.training.engine import Engine
+
+# A function that pads each batch to its longest example shows it within this many.
+NUM_TRIED_BATCHES = 3
+# Reported by Diamond itself, so that no user doubts which direction is better.
+_KNOWN_METRICS = ("loss", "accuracy", "perplexity", "f1", "auroc", "r2")
+
+
+def check_data(data: Dataset, task: Task, num_steps: int) -> None:
+    """Raises if the first batches vary, or the held-out data cannot be evaluated."""
+    shapes = data.example_shapes()
+    if isinstance(data, FunctionDataset) and data.num_examples is None:
+        for step in range(1, min(num_steps, NUM_TRIED_BATCHES)):
+            data.batch_at(step)
+    batch_size = next(iter(shapes.values())).shape[0]
+    if task.measures_batches and (rest := count_held_out(data) % batch_size):
+        last_batch = make_batch_shapes(shapes, rest)
+        try:
+            jax.eval_shape(task.measure, trace_model_state(task), last_batch)
+        except (TypeError, ValueError, IndexError) as error:
+            raise InvalidSchemeError(
+                f"the loss fails on the last {rest} held-out examples, which are fewer "
+                f"than a batch: hold out a multiple of {batch_size}, or take the batch "
+                f"size from the arrays; {format_reason(error)}"
+            ) from error
+
+
+def try_evaluation(engine: Engine, data: Dataset, seed: int) -> None:
+    """Evaluates the initial model, which runs the user's metrics on real outputs."""
+    held_out = data.held_out()
+    if len(next(iter(held_out.values()))):
+        engine.evaluate(engine.init(jax.random.key(seed)), held_out)
+
+
+def describe_directions(train: Train) -> Iterator[str]:
+    """Says which direction is taken as better, where a user's name has to tell."""
+    for rule in (train.keep, train.stop):
+        if rule is None or rule.better or rule.metric.endswith(_KNOWN_METRICS):
+            continue
+        if not is_lower_better(rule):
+            yield (
+                f"`{term_name(rule)}` takes a higher `{rule.metric}` as better; "
+                "otherwise set `better = lower`"
+            )
