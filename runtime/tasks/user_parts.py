@@ -25,6 +25,7 @@ from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.decomposition import ReadBatch
 from diamond.runtime.tasks.losses import LossFn
+from diamond.runtime.tasks.random_draws import check_random_draws
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.tracing import inspect_module
 from diamond.runtime.tasks.user_evaluation import LossEvaluation, add_evaluation
@@ -107,6 +108,7 @@ class UserParts:
             task = build(scheme, optimizer=self.optimizer, inputs=inputs)
             if self.model is not None:
                 _check_batch(task, shapes)
+                check_random_draws(task, scheme, shapes)
             if metrics:
                 score = score_user_metrics(metrics, template, None)
                 task = add_score(keep_outputs(task), score, metrics, shapes)
@@ -114,6 +116,8 @@ class UserParts:
         loss = adapt_loss(self.loss, template)
         # The numerical test of the loss needs more precision than bf16 offers.
         task = exact_task = build(scheme, loss=loss, optimizer=self.optimizer)
+        if self.model is not None:
+            check_random_draws(task, scheme, shapes)
         if scheme.train.precision == "bf16":
             fp32_train = replace(scheme.train, precision="fp32")
             exact_task = build(replace(scheme, train=fp32_train), loss=loss)

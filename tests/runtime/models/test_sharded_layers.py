@@ -221,3 +221,39 @@ def test_masked_statistics_are_those_of_one_device() -> None:
     sent = {row.exchange: row.elements for row in certificate.rows}
     # Sums, squares and counts of each channel, forward and backward.
     assert sent["data.statistics"] == 2 * 3 * WIDTH
+
+
+def noise(draw: Any) -> Any:
+    return (lambda rngs: rngs.fork()), lambda rngs, x, _: x * draw(rngs, x)
+
+
+def time_major(layer: Any, x: Any, _: Any) -> Any:
+    return layer(x.swapaxes(0, 1)).swapaxes(0, 1)
+
+
+def by_split_keys(rngs: Any, x: Any) -> Any:
+    keys = jax.random.split(rngs(), len(x))
+    return jax.vmap(jax.random.normal)(keys)[:, None, None]
+
+
+MISREAD = {
+    "a_width_that_the_examples_divide": noise(lambda rngs, x: rngs.normal((WIDTH,))),
+    "time_major": (dropout(), time_major),
+    "time_major_and_broadcast": (dropout(0), time_major),
+    "split_keys": noise(by_split_keys),
+    "gathered": noise(lambda r, x: r.normal(diamond.gather_batch(x).shape).mean()),
+}
+
+
+@pytest.mark.fast_cases("a_width_that_the_examples_divide")
+@pytest.mark.parametrize("name", MISREAD)
+def test_what_would_depend_on_the_mesh_is_refused_before_a_step(name: str) -> None:
+    with pytest.raises(ValueError, match=r"microbatch of 2, .* the examples first"):
+        compile_layer(*MISREAD[name], 2)
+
+
+@pytest.mark.slow
+def test_a_leading_dim_that_equals_the_examples_by_chance_trains_and_warns() -> None:
+    with pytest.warns(UserWarning, match=r"shape \(4,\) for a microbatch of 4"):
+        program = compile_layer(*MISREAD["a_width_that_the_examples_divide"], 1)
+    assert train(program).step == 2
