@@ -186,3 +186,14 @@ def as_data_error(
 
 def __getattr__(name: str) -> object:
     return import_moved(MOVED, __name__, name)
+
+
+@contextlib.contextmanager
+def wrap_value_errors() -> Iterator[None]:
+    """Re-raises a `ValueError` from the model or compiler as `InvalidSchemeError`."""
+    try:
+        yield
+    except Failure:  # `DataError` is also a `ValueError`, but has its own exit code.
+        raise
+    except ValueError as error:
+        raise InvalidSchemeError(str(error)) from error

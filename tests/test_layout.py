@@ -47,6 +47,7 @@ ROOMS = {
     "runtime": (
         "deprecated",
         "failures",
+        "user_warnings",
         "libraries",
         "stop_signals",
         "untrusted_json",

@@ -56,11 +56,19 @@ def _measure_examples(
     batch_size = next(iter(executables.batch_shapes.values())).shape[0]
     replicated = NamedSharding(executables.meshes[0], PartitionSpec())
     chunks = []
-    for start in range(0, num_examples, batch_size):
-        batch = {name: x[start : start + batch_size] for name, x in data.items()}
-        num_rows = min(batch_size, num_examples - start)
+    starts = list(range(0, num_examples, batch_size))
+    # A few examples may have no value on their own, as one has no correlation.
+    if (
+        task.measures_batches
+        and starts[1:]
+        and num_examples - starts[-1] < batch_size / 2
+    ):
+        del starts[-1]
+    for start, stop in zip(starts, [*starts[1:], num_examples], strict=True):
+        batch = {name: x[start:stop] for name, x in data.items()}
+        num_rows = stop - start
         shapes, shardings = executables.batch_shapes, executables.eval_shardings
-        if task.measures_batches and num_rows < batch_size:
+        if task.measures_batches and num_rows != batch_size:
             # Padding would count towards the values of the batch, and the devices
             # cannot divide just any number of examples.
             shapes = {

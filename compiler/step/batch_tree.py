@@ -58,8 +58,14 @@ def make_template(batch: Any) -> Template:
         if not node or not all(map(_is_batch_like, node)):
             return True
         lengths = {n for part in node for n in _iter_lengths(part)}
+        if num_rows is not None and lengths != {num_rows}:
+            return True
         if num_rows is not None:
-            return len(node) == num_rows or lengths != {num_rows}
+            # Both readings may fit. A dict has always held arrays in any form.
+            is_entry = isinstance(batch, Mapping) and any(
+                x is node for x in batch.values()
+            )
+            return len(node) == num_rows and (is_entry or len(node) > MAX_GROUP)
         return len(node) > MAX_GROUP or len(lengths) != 1 or min(lengths) <= len(node)
 
     return name_leaves(batch, is_leaf)

@@ -237,4 +237,6 @@ def _gather_axis(x: jax.Array, axis: str) -> jax.Array:
             total = jax.lax.psum_scatter(widen_to_fp32(cotangent), axis, tiled=True)
         return total.astype(cotangent.dtype)
 
+    if x.dtype == bool:  # The plan counts numbers.
+        return all_gather(x.astype(jnp.uint8)).astype(bool)
     return apply_linear(all_gather, reduce_scatter, x) if is_float(x) else all_gather(x)

@@ -221,12 +221,14 @@ def _explain_bad_name(token: Token, is_value: bool) -> Diagnostic:
     if not character.isascii():
         description = describe_character(character)
     name = re.sub(r"[-.]", "_", token)
+    # A value may be a text, such as the name of a column.
+    quoting = f'if it is a text, write `"{shorten(token)}"`' if is_value else None
     return Diagnostic(
         "D009",
         f"a name cannot contain {description}",
         get_span(token),
         expected="letters a-z, digits and `_`",
-        help=f"write `{shorten(name)}`" if name.isascii() else None,
+        help=f"write `{shorten(name)}`" if name.isascii() else quoting,
     )
 
 

@@ -73,7 +73,8 @@ def explain(
     with freeze_imports():
         from diamond.runtime.data.dataset import pass_warnings
         from diamond.runtime.data.open_scheme import open_present_sites
-        from diamond.runtime.training.session import open_session, wrap_value_errors
+        from diamond.runtime.failures import wrap_value_errors
+        from diamond.runtime.training.session import open_session
 
     certify = certify or num_devices is not None
     warn = pass_warnings(print_note)

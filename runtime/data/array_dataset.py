@@ -109,14 +109,19 @@ class ArrayDataset(OldDatasetNames):
         }
 
 
+def get_32_bit_type(dtype: Any) -> np.dtype[Any]:
+    """Returns int32 for integers and booleans, and float32 for anything else."""
+    return np.dtype(np.int32 if dtype.kind in "iub" else np.float32)
+
+
 def cast_array(array: Array, name: str, dtype: Any = None) -> Array:
-    """Casts to `dtype`, or integers and booleans to int32 and the rest to float32.
+    """Casts to `dtype`, or by default to `get_32_bit_type`.
 
     Raises:
         DataError: If the type cannot hold a value. The message begins with `name`.
     """
     if dtype is None:
-        dtype = np.int32 if array.dtype.kind in "iub" else np.float32
+        dtype = get_32_bit_type(array.dtype)
     try:
         result: Array = cast_exactly(array, dtype, name)
     except ValueError as error:

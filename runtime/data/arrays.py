@@ -27,6 +27,7 @@ from diamond.dsl.vocabulary.losses import (
     has_numeric_targets,
 )
 from diamond.dsl.vocabulary.plugins import PluginLoss
+from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log
@@ -136,8 +137,12 @@ def open_arrays(
             )
     fingerprint = _make_fingerprint(array_per_file, root)
     # As integers, booleans would mean something else to a model: `~1` is true.
-    dtypes = {"x": np.dtype(bool)} if inputs.rows.dtype == bool else {}
-    if dtypes:
+    dtypes = {}
+    if inputs.rows.dtype == bool and format_1.is_active():
+        format_1.warn(log, f"the booleans of {inputs.name} are integers")
+        fingerprint = replace(fingerprint, preprocessing=format_1.MARKER)
+    elif inputs.rows.dtype == bool:
+        dtypes["x"] = np.dtype(bool)
         fingerprint = replace(fingerprint, preprocessing={BOOLEAN_INPUTS: True})
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},

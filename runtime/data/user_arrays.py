@@ -6,11 +6,16 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.compiler.step.batch_tree import PAIR_NAMES, Template
+from diamond.compiler.step.batch_tree import (
+    PAIR_NAMES,
+    Template,
+    is_table,
+    list_children,
+)
 from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.runtime.data.dataset import Batch
 
-Lengths = Mapping[str, int]  # The length to pad to, by the name of an array.
+FORMS = "arrays"  # Key of the `Forms` in a run's preprocessing.
 Examples = list[tuple[int, Any]]  # The row and the array of each example.
 
 
@@ -26,8 +31,43 @@ class Padded(NamedTuple):
     mask: Any
 
 
-def check_lengths(pad_to: Mapping[Any, int] | None, template: Template) -> Lengths:
-    """Returns the argument `pad_to`, keyed by the names of a template."""
+class ArrayForm(NamedTuple):
+    """How a run reads one of the user's arrays. `predict` reads new ones alike.
+
+    Attributes:
+        length: The length to which sequences are padded, or None.
+        columns: The order of the columns, if a table is taken for a matrix.
+        dtype: The name of its type, before any narrowing to 32 bits.
+        num_dims: The number of dims of one example.
+    """
+
+    length: int | None = None
+    columns: Sequence[str] = ()
+    dtype: str | None = None
+    num_dims: int = 0
+
+
+Forms = Mapping[str, ArrayForm]
+
+
+def read_forms(preprocessing: Mapping[str, Any]) -> dict[str, ArrayForm]:
+    """Returns the forms that a run has stored. Only `diamond.dataset` gives any."""
+    return {name: ArrayForm(**x) for name, x in preprocessing.get(FORMS, {}).items()}
+
+
+def complete_forms(forms: Forms, sample: Batch) -> dict[str, ArrayForm]:
+    """Adds the types and dims that `convert_columns` has found."""
+    arrays = {n: sample[jax.tree.leaves(add_masks(n, forms))[0]] for n in forms}
+    return {
+        name: forms[name]._replace(dtype=array.dtype.name, num_dims=array.ndim - 1)
+        for name, array in arrays.items()
+    }
+
+
+def make_forms(
+    template: Template, pad_to: Mapping[Any, int] | None, columns: Mapping[str, Any]
+) -> Forms:
+    """Returns how to read each array, given the argument `pad_to` and any columns."""
     names = jax.tree.leaves(template)
     if not isinstance(pad_to, Mapping | None):
         raise ValueError(
@@ -42,14 +82,35 @@ def check_lengths(pad_to: Mapping[Any, int] | None, template: Template) -> Lengt
         if not isinstance(length, int | np.integer) or length < 1:
             raise ValueError(f"`pad_to` needs a length for `{key}`, not {length!r}")
         lengths[str(name)] = int(length)
-    return lengths
+    return {
+        name: ArrayForm(lengths.get(name), _list_columns(columns.get(name)))
+        for name in names
+    }
 
 
-def add_masks(template: Template, lengths: Lengths) -> Template:
+def _list_columns(table: Any) -> list[str]:
+    return [str(key) for key in list_children(table) or ()] if is_table(table) else []
+
+
+def order_columns(name: str, table: Any, form: ArrayForm | None) -> Any:
+    """Gives a table the columns of training, in their order. Arrays pass unchanged."""
+    if not is_table(table) or form is None or not form.columns:
+        return table
+    keys = {str(key): key for key in list_children(table) or ()}
+    if missing := [column for column in form.columns if column not in keys]:
+        raise ValueError(f"`{name}` lacks {join_words(missing, 'and')} of its columns")
+    selection = [keys[column] for column in form.columns]
+    return (
+        table.select(selection) if hasattr(table, "column_names") else table[selection]
+    )
+
+
+def add_masks(template: Template, forms: Forms) -> Template:
     """Returns the template of the batches that `convert_columns` makes."""
     if isinstance(template, dict):  # `jax.tree.map` would sort a table's columns.
-        return {key: add_masks(part, lengths) for key, part in template.items()}
-    return jax.tree.map(lambda x: _name_parts(x) if x in lengths else x, template)
+        return {key: add_masks(part, forms) for key, part in template.items()}
+    padded = {name for name, form in forms.items() if form.length}
+    return jax.tree.map(lambda x: _name_parts(x) if x in padded else x, template)
 
 
 def _name_parts(name: str) -> Padded:
@@ -57,26 +118,28 @@ def _name_parts(name: str) -> Padded:
 
 
 def convert_columns(
-    columns: Mapping[str, Any], lengths: Lengths, rows: Sequence[int] | None = None
+    columns: Mapping[str, Any], forms: Forms, rows: Sequence[int] | None = None
 ) -> Batch:
     """Converts columns to NumPy arrays of the types that they have.
 
     Args:
         columns: Arrays, or sequences with one entry per example.
-        lengths: The columns to pad, each of which becomes values and a mask.
+        forms: How to read them. A padded column becomes values and a mask.
         rows: The number by which errors name each example. By default, its position.
 
     Raises:
         ValueError: If a column is not numeric, or its examples do not fit one shape.
 
     Example:
-        >>> convert_columns({"a": [[7], [8, 9]]}, {"a": 3})["a/values"].tolist()
+        >>> forms = {"a": ArrayForm(length=3)}
+        >>> convert_columns({"a": [[7], [8, 9]]}, forms)["a/values"].tolist()
         [[7, 0, 0], [8, 9, 0]]
     """
     batch: Batch = {}
     for name, column in columns.items():
-        if name in lengths:
-            padded = _pad(name, _convert_each(name, column, rows), lengths[name])
+        column = order_columns(name, column, forms.get(name))
+        if name in forms and (length := forms[name].length):
+            padded = _pad(name, _convert_each(name, column, rows), length)
             batch.update(zip(_name_parts(name), padded, strict=True))
         elif (array := _to_numbers(column)) is not None:
             batch[name] = array

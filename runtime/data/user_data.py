@@ -5,7 +5,6 @@ a map-style dataset by its length and a sample, and a function by the batch of s
 """
 
 import hashlib
-import warnings
 from collections.abc import Callable, Mapping
 from numbers import Real
 from typing import Any
@@ -25,11 +24,13 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.sampling import make_permutation, split_held_out
 from diamond.runtime.data.user_arrays import (
-    Lengths,
+    FORMS,
+    Forms,
     add_masks,
-    check_lengths,
+    complete_forms,
     convert_columns,
     count_rows,
+    make_forms,
 )
 from diamond.runtime.data.user_datasets import (
     Dtypes,
@@ -37,11 +38,16 @@ from diamond.runtime.data.user_datasets import (
     UserDataset,
     choose_dtypes,
 )
-from diamond.runtime.data.user_rows import Rows, find_template, open_rows, scan_rows
+from diamond.runtime.data.user_rows import (
+    Rows,
+    find_template,
+    is_map_style,
+    open_rows,
+    scan_rows,
+)
 from diamond.runtime.failures import DataError
+from diamond.runtime.user_warnings import warn_user
 
-# Key in a run's preprocessing. Its presence says that arrays have kept their types.
-PAD_TO = "pad_to"
 NUM_HASHED_EXAMPLES = 64
 
 
@@ -94,7 +100,7 @@ def dataset(
         [[True, True, False]]
     """
     fraction: Any = 0.0
-    other = held_out
+    other = None if isinstance(held_out, Mapping) and not held_out else held_out
     if isinstance(held_out, Real | None):
         fraction, other = 0.0 if held_out is None else held_out, None
         if not 0 <= fraction < 1:
@@ -111,15 +117,16 @@ def dataset(
         raise ValueError("arrays need `batch`, the number of examples per step")
     if not isinstance(batch, int | np.integer) or batch < 1:
         raise ValueError(f"`batch` must be a number of examples, not {batch!r}")
-    lengths = check_lengths(pad_to, template)
-    rows = open_rows(source, template, lengths, "the data")
+    columns = {} if is_map_style(source) else flatten_batch(template, source)
+    forms = make_forms(template, pad_to, columns)
+    rows = open_rows(source, template, forms, "the data")
     sample = rows.arrays or scan_rows(rows)
     source_dtypes, narrowed = _narrow(sample)
     dtypes = choose_dtypes(source_dtypes)
     # These settings determine the batches, so they must also match on resume.
     settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
     hashed = narrowed if rows.arrays else _select_repeatable(rows)
-    fingerprint = _make_fingerprint(hashed, settings, lengths)
+    fingerprint = _make_fingerprint(hashed, settings, complete_forms(forms, sample))
     if count_rows(sample) == rows.count:
         classes = classes or _count_classes(sample)
     train_rows, held_out_rows = split_held_out(rows.count, fraction)
@@ -128,7 +135,7 @@ def dataset(
     shuffled = ArrayDataset(
         arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint, dtypes
     )
-    padded_template = add_masks(template, lengths)
+    padded_template = add_masks(template, forms)
     if rows.arrays and other is None:
         return UserDataset(shuffled, padded_template, source_dtypes)
 
@@ -139,7 +146,7 @@ def dataset(
         return _check_batch(lambda: rows.read(numbers), shapes, step, len(numbers))
 
     if other is not None:
-        held_out_batch = _read_held_out(other, template, lengths, narrowed)
+        held_out_batch = _read_held_out(other, template, forms, narrowed)
     elif len(held_out_rows):
         held_out_batch = _check_held_out(rows.read(held_out_rows), narrowed)
     else:
@@ -164,10 +171,10 @@ def _open_function(
 ) -> UserDataset:
     first = function(0)
     template = make_template(first)
-    lengths = check_lengths(pad_to, template)
+    forms = make_forms(template, pad_to, flatten_batch(template, first))
 
     def convert(batch: Any) -> Batch:
-        return convert_columns(flatten_batch(template, batch, "it"), lengths)
+        return convert_columns(flatten_batch(template, batch, "it"), forms)
 
     first_batch = convert(first)
     num_rows = count_rows(first_batch)
@@ -182,16 +189,16 @@ def _open_function(
 
     held_out_batch = select_rows(narrowed, slice(0))
     if held_out is not None:
-        held_out_batch = _read_held_out(held_out, template, lengths, narrowed)
+        held_out_batch = _read_held_out(held_out, template, forms, narrowed)
     flat = FunctionDataset(
         read_batch,
         held_out_batch,
         shapes,
         choose_dtypes(source_dtypes),
-        _make_fingerprint(narrowed, {}, lengths),
+        _make_fingerprint(narrowed, {}, complete_forms(forms, first_batch)),
         num_classes=classes,
     )
-    return UserDataset(flat, add_masks(template, lengths), source_dtypes)
+    return UserDataset(flat, add_masks(template, forms), source_dtypes)
 
 
 def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
@@ -204,17 +211,15 @@ def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
     }
     for name, array in arrays.items():
         if array.dtype.kind == "f" and array.size and np.isnan(array.min()):
-            warnings.warn(
-                f"`{name}` has missing values (NaN): fill them in, unless the loss and "
-                "the model mask them",
-                stacklevel=3,
+            warn_user(
+                f"`{name}` has missing values (NaN): they make gradients NaN unless "
+                "the loss replaces them first, as with `jnp.nan_to_num`"
             )
         is_rounded = array.dtype == np.float64 and dtypes[name] == np.float32
         if is_rounded and _loses_whole_numbers(array, narrowed[name]):
-            warnings.warn(
+            warn_user(
                 f"`{name}` has whole numbers, such as times or ids, that float32 "
-                "rounds: subtract an offset or scale them, or use fp64",
-                stacklevel=3,
+                "rounds: subtract an offset or scale them, unless the run is in fp64"
             )
     return source_dtypes, narrowed
 
@@ -223,7 +228,9 @@ def _loses_whole_numbers(array: Any, rounded: Any) -> bool:
     # Up to 2^24, float32 has every integer.
     if not array.size or not max(rounded.max(), -rounded.min()) >= 2**24:
         return False
-    return bool((array == np.round(array)).all() and (array != rounded).any())
+    # Each column on its own, since a table may have become this matrix.
+    is_whole = (array == np.round(array)).all(axis=0)
+    return bool((is_whole & (array != rounded).any(axis=0)).any())
 
 
 def _check_batch(
@@ -238,7 +245,11 @@ def _check_batch(
     except ValueError as error:
         raise DataError(f"the batch of step {step} cannot be read: {error}") from error
     for name, array in batch.items():
-        if array.shape != (expected := (num_rows, *shapes[name][1:])):
+        expected = (num_rows, *shapes[name][1:])
+        mask = batch.get(f"{name.removesuffix('values')}mask")
+        if name.endswith("/values") and mask is not None and not mask.any():
+            batch[name] = np.zeros(expected)  # Empty lists do not show their dims.
+        elif array.shape != expected:
             advice = "pad sequences with `pad_to`, or resize them"
             if array.shape[1:] == expected[1:]:
                 advice = "drop a short last batch, or pass the dataset itself"
@@ -251,10 +262,10 @@ def _check_batch(
 
 
 def _read_held_out(
-    source: Any, template: Template, lengths: Lengths, training: Batch
+    source: Any, template: Template, forms: Forms, training: Batch
 ) -> Batch:
     find_template(source, "`held_out`")
-    rows = open_rows(source, template, lengths, "`held_out`")
+    rows = open_rows(source, template, forms, "`held_out`")
     return _check_held_out(rows.arrays or rows.read(np.arange(rows.count)), training)
 
 
@@ -274,11 +285,10 @@ def _select_repeatable(rows: Rows) -> Batch:
         name for name in first if first[name].tobytes() != second[name].tobytes()
     ]
     if varying:
-        warnings.warn(
+        warn_user(
             f"`{varying[0]}` of an example differs each time that it is read, so a "
             "resumed run will not repeat an uninterrupted one exactly: seed random "
-            "transformations by the example's number",
-            stacklevel=3,
+            "transformations by the example's number"
         )
     stable = {name: array for name, array in first.items() if name not in varying}
     return {**stable, "diamond.length": np.array([rows.count], np.int64)}
@@ -293,7 +303,7 @@ def _count_classes(arrays: Batch) -> int | None:
 
 
 def _make_fingerprint(
-    arrays: Batch, settings: Mapping[str, object], lengths: Lengths
+    arrays: Batch, settings: Mapping[str, object], forms: Forms
 ) -> Fingerprint:
     items = sorted(arrays.items())
     types = ", ".join(f"`{name}` {array.dtype}{array.shape}" for name, array in items)
@@ -303,7 +313,7 @@ def _make_fingerprint(
     fields = {name: str(value) for name, value in settings.items()}
     return Fingerprint(
         {CONTENTS_KEY: digest.hexdigest(), **fields},
-        preprocessing={PAD_TO: dict(lengths)},
+        preprocessing={FORMS: {name: form._asdict() for name, form in forms.items()}},
     )
 
 

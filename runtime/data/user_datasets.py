@@ -12,8 +12,16 @@ import jax
 import numpy as np
 
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
-from diamond.runtime.data.array_dataset import ArrayDataset, cast_array
-from diamond.runtime.data.dataset import ALL_ROWS, Batch, Dataset, Fingerprint
+from diamond.runtime.data import format_1
+from diamond.runtime.data.array_dataset import ArrayDataset, cast_array, get_32_bit_type
+from diamond.runtime.data.dataset import (
+    ALL_ROWS,
+    Batch,
+    Dataset,
+    Fingerprint,
+    LogFn,
+    no_log,
+)
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.deprecated import OldDatasetNames
 
@@ -129,9 +137,22 @@ def count_held_out(data: Dataset) -> int:
     return len(next(iter(data.held_out().values())))
 
 
-def flatten_dataset(data: Dataset, precision: str) -> tuple[Dataset, Template]:
+def flatten_dataset(
+    data: Dataset, precision: str, log: LogFn = no_log
+) -> tuple[Dataset, Template]:
     """Returns the dataset that a run reads, and the template of the user's batches."""
     if not isinstance(data, UserDataset):
         return data, {name: name for name in data.example_shapes()}
     dtypes = choose_dtypes(data.source_dtypes, precision)
+    if format_1.is_active():
+        if data.num_examples is not None:  # Only a function's arrays kept their types.
+            wide = {name: get_32_bit_type(dtype) for name, dtype in dtypes.items()}
+            for name in dtypes:
+                if dtypes[name].itemsize < wide[name].itemsize:
+                    format_1.warn(log, f"`{name}` is {wide[name]}, not {dtypes[name]}")
+            dtypes = wide
+        marked = dataclasses.replace(data.fingerprint, preprocessing=format_1.MARKER)
+        data = dataclasses.replace(
+            data, flat=dataclasses.replace(data.flat, fingerprint=marked)
+        )
     return dataclasses.replace(data.flat, dtypes=dtypes), data.template

@@ -5,12 +5,12 @@ The data is a tree of arrays, or a *map-style* dataset: an object with `__len__`
 libraries is imported.
 """
 
+import contextlib
 import dataclasses
 import sys
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-import jax
 import numpy as np
 
 from diamond.compiler.step.batch_tree import (
@@ -23,7 +23,7 @@ from diamond.compiler.step.batch_tree import (
 )
 from diamond.runtime.data.dataset import Batch, select_rows
 from diamond.runtime.data.sampling import Integers, make_permutation
-from diamond.runtime.data.user_arrays import Lengths, convert_columns, count_rows
+from diamond.runtime.data.user_arrays import Forms, convert_columns, count_rows
 
 # How much of a map-style dataset is read before training, to find faults early.
 MAX_SCANNED_EXAMPLES = 20_000
@@ -45,9 +45,9 @@ class Rows:
     arrays: Batch | None = None
 
 
-def is_map_style(source: Any) -> bool:
+def is_map_style(source: Any, *, is_list_of_rows: bool = False) -> bool:
     """Returns whether `source[i]` is an example, rather than a part of a batch."""
-    if isinstance(source, list):
+    if isinstance(source, list) and not is_list_of_rows:
         # `[x, y]` is a batch.
         lengths = {getattr(part, "shape", ())[:1] for part in source[: MAX_GROUP + 1]}
         return not (len(source) <= MAX_GROUP and len(lengths) == 1) or (
@@ -100,36 +100,28 @@ def _is_example_array(node: Any) -> bool:
 def open_rows(
     source: Any,
     template: Template,
-    lengths: Lengths,
+    forms: Forms,
     subject: str,
-    names: Container[str] | None = None,
 ) -> Rows:
     """Opens a tree of arrays or a map-style dataset.
 
     Args:
         source: The user's data.
         template: The structure that it must have, before padding.
-        lengths: The arrays to pad.
+        forms: How to read the arrays.
         subject: What errors call the data.
-        names: The arrays to read, or None for all.
 
     Raises:
         ValueError: If the data has another structure, or cannot be made into arrays.
             For a map-style dataset, `Rows.read` raises it.
     """
-    wanted = [n for n in jax.tree.leaves(template) if names is None or n in names]
     if not is_map_style(source):
-        columns = flatten_batch(template, source, subject)
-        arrays = convert_columns({name: columns[name] for name in wanted}, lengths)
+        arrays = convert_columns(flatten_batch(template, source, subject), forms)
         return Rows(count_rows(arrays), lambda rows: select_rows(arrays, rows), arrays)
 
     def read(rows: Integers) -> Batch:
         numbers = rows.tolist()  # Not every library takes NumPy's integers.
-        # Hugging Face reads several rows at once much faster than one by one.
-        read_many = getattr(source, "__getitems__", None)
-        examples = read_many(numbers) if read_many else [source[i] for i in numbers]
-        if not isinstance(examples, list):  # The method has collated them already.
-            examples = [source[i] for i in numbers]
+        examples = _fetch(source, numbers, subject)
         for number, example in zip(numbers, examples, strict=True):
             if example is None:  # as after Grain's `filter`
                 raise ValueError(
@@ -140,10 +132,28 @@ def open_rows(
             flatten_batch(template, example, f"example {number} of {subject}")
             for number, example in zip(numbers, examples, strict=True)
         ]
-        columns = {name: [example[name] for example in flat] for name in wanted}
-        return convert_columns(columns, lengths, numbers)
+        columns = {name: [example[name] for example in flat] for name in flat[0]}
+        return convert_columns(columns, forms, numbers)
 
     return Rows(len(source), read)
+
+
+def _fetch(source: Any, numbers: list[int], subject: str) -> list[Any]:
+    # Hugging Face reads several rows at once much faster than one by one.
+    with contextlib.suppress(Exception):  # One by one, an error names its row.
+        examples = source.__getitems__(numbers)
+        if isinstance(examples, list) and len(examples) == len(numbers):
+            return examples
+    examples = []
+    for number in numbers:
+        try:
+            examples.append(source[number])
+        except Exception as error:
+            reason = f"{type(error).__name__}: {error}"
+            raise ValueError(
+                f"example {number} of {subject} raises {reason}"
+            ) from error
+    return examples
 
 
 def scan_rows(rows: Rows) -> Batch:

@@ -26,11 +26,16 @@ from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.data.dataset import merge_dicts
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE_DIR
-from diamond.runtime.data.user_data import PAD_TO
-from diamond.runtime.data.user_datasets import choose_dtypes
+from diamond.runtime.data.user_arrays import FORMS, order_columns, read_forms
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.inference.tree_inputs import is_tree, list_arguments, open_tree
+from diamond.runtime.inference.tree_inputs import (
+    cast_like,
+    is_tree,
+    list_inputs,
+    open_like_training,
+    open_tree,
+)
 from diamond.runtime.tasks.user_metrics import FORWARD_ADVICE, Forward
 from diamond.runtime.training.run_directory import RunDirectory
 
@@ -89,10 +94,7 @@ def read_new_examples(
     if ids and not (is_table and paths[0].suffix not in (".npy", ".npz")):
         raise DataError(f"only a table has columns such as `{ids[0]}`")
     if not paths or len(paths) < len(elements):
-        if forward is not None or is_tree(source, _read_batch_form(run)):
-            return _wrap_tree(run, source, forward)
-        # Anything else, e.g. a nested list of numbers, is treated as an array.
-        return _wrap_array(run, np.asarray(source), "`inputs`")
+        return _wrap_values(run, source, forward)
     if len(paths) > 1 and not isinstance(data, Images):
         raise DataError(
             "a list of paths is only supported for a run on `images`: pass one file at "
@@ -100,8 +102,8 @@ def read_new_examples(
         )
     path = paths[0]
     if len(paths) == 1 and path.suffix in (".npy", ".npz"):
-        if forward is not None or _takes_several(run):
-            return _wrap_tree(run, _read_arrays(path), forward)
+        if forward is not None or list_inputs(_read_batch_form(run)):
+            return _wrap_values(run, _read_arrays(path), forward)
         key = data.inputs if isinstance(data, Arrays) else "x"
         return _wrap_array(run, _read_array(path, key), str(path))
     if forward is not None:
@@ -119,20 +121,31 @@ def _read_batch_form(run: TrainedRun) -> dict[str, Any]:
     return run.read_preprocessing() if run.has_preprocessing else {}
 
 
-def _takes_several(run: TrainedRun) -> bool:
-    return list_arguments(_read_batch_form(run)) not in (None, ["x"])
-
-
-def _wrap_tree(run: TrainedRun, source: Any, forward: Forward | None) -> NewExamples:
+def _wrap_values(run: TrainedRun, source: Any, forward: Forward | None) -> NewExamples:
+    """Opens arrays in any form, preferably as those of training."""
     form = _read_batch_form(run)
-    tree = open_tree(source, form, forward)
+    tree = None if forward else open_like_training(source, form)
+    if tree is None and (forward is not None or is_tree(source, form)):
+        tree = open_tree(source, form, forward)
     notices = []
-    if forward is None and run.has_user_loss and list_arguments(form) is None:
+    inputs = list_inputs(form)
+    if forward is None and FORMS in form and inputs is None:
         notices.append(
-            "`inputs` go to the model as they are; if the loss prepared them first, "
-            f"{FORWARD_ADVICE}"
+            "warning: `inputs` go to the model as they are, but the loss did not pass "
+            f"it the plain arrays: prepare them alike, or {FORWARD_ADVICE}"
         )
-    return NewExamples(tree.num_examples, tree.read, notices=notices, apply=tree.apply)
+    if tree is not None:
+        return NewExamples(
+            tree.num_examples, tree.read, notices=notices, apply=tree.apply
+        )
+    if inputs is not None and len(inputs) > 1:
+        notices.append(
+            "warning: the model gets one array, but in training it got "
+            f"{join_words(inputs, 'and')}: pass them all, in the form of the data"
+        )
+    with as_data_error("`inputs` cannot be read", (ValueError,)):
+        array = np.asarray(order_columns("inputs", source, read_forms(form).get("x")))
+    return _wrap_array(run, array, "`inputs`")._replace(notices=notices)
 
 
 def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
@@ -155,23 +168,12 @@ def _wrap_array(run: TrainedRun, array: Array, name: str) -> NewExamples:
             f"{preprocessing['width']} scaled inputs per party, padded with zeros: "
             "pass a table file with the columns of all parties instead"
         )
-    # Arrays from Python keep their types in training, and those of files do not.
-    keeps_type = PAD_TO in preprocessing or (
+    # Arrays from Python keep their types in training, and of files only booleans do.
+    if FORMS in preprocessing or (
         array.dtype == bool and BOOLEAN_INPUTS in preprocessing
-    )
-    dtype = choose_dtypes({name: array.dtype})[name] if keeps_type else None
-    notices = []
-    if len(arguments := list_arguments(preprocessing) or ()) > 1:
-        notices.append(
-            f"warning: the model gets one array, but in training it got "
-            f"{join_words(arguments, 'and')}: pass them all, in the form of the data"
-        )
-    return NewExamples(
-        len(array),
-        lambda rows: cast_array(array[rows], name, dtype),
-        classes,
-        notices=notices,
-    )
+    ):
+        return NewExamples(len(array), lambda rows: cast_like(array[rows], name, None))
+    return NewExamples(len(array), lambda rows: cast_array(array[rows], name), classes)
 
 
 def _check_pixels(array: Array, data: Images, name: str) -> None:

@@ -21,6 +21,7 @@ from diamond.runtime.failures import (
     Failure,
     InvalidSchemeError,
     format_reason,
+    wrap_value_errors,
 )
 from diamond.runtime.inference.new_examples import (
     Array,
@@ -35,8 +36,11 @@ from diamond.runtime.inference.trained_run import (
     build_model,
     read_run,
 )
-from diamond.runtime.tasks.user_metrics import Forward, check_output_rows
-from diamond.runtime.training.session import wrap_value_errors
+from diamond.runtime.tasks.user_metrics import (
+    FORWARD_ADVICE,
+    Forward,
+    check_output_rows,
+)
 
 BATCH_SIZE = 1024
 
@@ -138,13 +142,16 @@ def _compute_outputs(
         shapes = jax.eval_shape(apply, members, first)
     except Failure:
         raise
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, AttributeError, KeyError) as error:
         shape = jax.tree.map(lambda x: list(x.shape[1:]), first)
         raise InvalidSchemeError(
             f"examples of shape {shape} do not fit the model: {format_reason(error)}"
+            + (f"; to call it in another way, {FORWARD_ADVICE}" if model else "")
         ) from error
-    with wrap_value_errors():
-        check_output_rows(shapes, min(2, examples.num_examples))
+    # A single array is returned with any number of rows, e.g. one for each token.
+    if not getattr(shapes, "shape", ()):
+        with wrap_value_errors():
+            check_output_rows(shapes, min(2, examples.num_examples))
     batches = [
         jax.device_get(apply(members, examples.read(slice(i, i + BATCH_SIZE))))
         for i in range(0, examples.num_examples, BATCH_SIZE)

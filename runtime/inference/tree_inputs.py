@@ -1,7 +1,7 @@
 """Passes examples with several arrays to a user-defined model, as its training did."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -12,17 +12,15 @@ from diamond.compiler.step.batch_tree import (
     Template,
     is_table,
     list_children,
-    name_nodes,
     unflatten_batch,
 )
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.data.array_dataset import cast_array
-from diamond.runtime.data.user_arrays import add_masks
-from diamond.runtime.data.user_data import PAD_TO
+from diamond.runtime.data.user_arrays import ArrayForm, Forms, add_masks, read_forms
 from diamond.runtime.data.user_datasets import choose_dtypes
-from diamond.runtime.data.user_rows import find_template, is_map_style, open_rows
+from diamond.runtime.data.user_rows import Rows, find_template, is_map_style, open_rows
 from diamond.runtime.failures import DataError
-from diamond.runtime.tasks.model_inputs import CALL
+from diamond.runtime.tasks.model_inputs import CALL, read_call
 from diamond.runtime.tasks.user_metrics import FORWARD_ADVICE, Forward
 
 # Whether a tuple is a pair, whose parts are `x` and `y`, changes with its targets.
@@ -43,26 +41,97 @@ class TreeInputs(NamedTuple):
     apply: Forward
 
 
-def list_arguments(preprocessing: Mapping[str, Any]) -> list[str] | None:
-    """Returns the parts of a batch that training passed to the model, if known."""
-    call = preprocessing.get(CALL)
-    return None if call is None else [*call["args"], *call["kwargs"].values()]
+class _Selection(Sequence[Any]):
+    """A map-style dataset whose examples are reduced to the arrays at some paths."""
+
+    def __init__(self, source: Any, paths: Mapping[str, Sequence[str]]) -> None:
+        self._source, self._paths = source, paths
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def __getitem__(self, row: Any) -> Any:
+        return _select(self._source[row], self._paths)
+
+
+def list_inputs(preprocessing: Mapping[str, Any]) -> list[str] | None:
+    """Returns the arrays, before padding, that training gave the model, if known."""
+    if (call := read_call(preprocessing.get(CALL))) is None:
+        return None
+    used = set(jax.tree.leaves(call))
+    forms = read_forms(preprocessing)
+    return [name for name in forms if used & {*jax.tree.leaves(add_masks(name, forms))}]
+
+
+def open_like_training(
+    source: Any, preprocessing: Mapping[str, Any]
+) -> TreeInputs | None:
+    """Finds the model's inputs where training had them. Returns None if they lack."""
+    names, forms = list_inputs(preprocessing), read_forms(preprocessing)
+    if not names:
+        return None
+    full_paths = {name: name.split("/") for name in names}
+    # Without its targets, an example may be just what was its first part.
+    options = [full_paths]
+    if len({path[0] for path in full_paths.values()}) == 1:
+        options.append({name: path[1:] for name, path in full_paths.items()})
+    by_example = is_map_style(source, is_list_of_rows=True) and len(source) > 0
+    for paths in options:
+        found = _select(source[0] if by_example else source, paths)
+        if found is None or not all(
+            _count_dims(found[name]) == forms[name].num_dims + (not by_example)
+            for name in names
+        ):
+            continue
+        selected = _Selection(source, paths) if by_example else found
+        rows = _open(selected, {name: name for name in names}, forms)
+        call = read_call(preprocessing[CALL])
+        return _make_inputs(rows, forms, lambda model, call=call: call)  # type: ignore[misc]
+    return None
+
+
+def _select(tree: Any, paths: Mapping[str, Sequence[str]]) -> dict[str, Any] | None:
+    """Returns the parts of a tree at the paths, or None if one is missing."""
+    found = {}
+    for name, path in paths.items():
+        node = tree
+        for key in path:
+            children = {str(k): x for k, x in (list_children(node) or {}).items()}
+            if (match := _find_name(key, children)) is None:
+                return None
+            node = children[match]
+        found[name] = node
+    return found
+
+
+def _count_dims(value: Any) -> int:
+    """Like `np.ndim`, but also for lists of varying length. -1 for a dict."""
+    if isinstance(value, Mapping):
+        return -1
+    if not is_table(value) and hasattr(value, "to_numpy"):  # a column of a table
+        value = np.asarray(value)
+    is_nested = (
+        isinstance(value, list | tuple) or str(getattr(value, "dtype", "")) == "object"
+    )
+    if not is_nested or not len(value):
+        return len(getattr(value, "shape", np.shape(value)))
+    return 1 + max(map(_count_dims, value[:8]))
 
 
 def is_tree(source: Any, preprocessing: Mapping[str, Any]) -> bool:
-    """Returns whether `source` is more than one array, or needs padding."""
-    arguments = list_arguments(preprocessing)
-    if isinstance(source, Mapping) or preprocessing.get(PAD_TO):
+    """Returns whether `source` is more than one array, if training does not tell."""
+    if isinstance(source, Mapping):
         return True
-    if is_table(source):  # A table is one matrix, unless training had its columns.
-        names = {str(key) for key in list_children(source) or ()}
-        return arguments is not None and names.issuperset(filter(None, arguments))
     if not isinstance(source, list | tuple):
         return is_map_style(source)
-    if not source or isinstance(source[0], Mapping):
-        return bool(source)
-    if arguments is not None and arguments != ["x"]:
-        return len(arguments) > 1 or arguments[0] in ("", "0")
+    if source and isinstance(source[0], Mapping):
+        return True
+    if isinstance(source, tuple) and source:  # The parts of a batch, or rows?
+        first = next(iter(read_forms(preprocessing).values()), None)
+        if first is not None and _count_dims(source[0]) > first.num_dims:
+            return True
+        if len(list_inputs(preprocessing) or ()) > 1:
+            return True
     try:  # Rows of numbers are one array.
         np.shape(source)
     except ValueError:
@@ -73,54 +142,73 @@ def is_tree(source: Any, preprocessing: Mapping[str, Any]) -> bool:
 def open_tree(
     source: Any, preprocessing: Mapping[str, Any], forward: Forward | None
 ) -> TreeInputs:
-    """Opens arrays in a tree, or a map-style dataset, with the padding of training.
+    """Opens a tree or a map-style dataset, for `forward` or the model's signature.
+
+    Arrays with a name that training had get their padding and their types of then.
 
     Raises:
-        DataError: If the examples cannot be read, or lack an input of the model.
+        DataError: If the examples cannot be read, or do not fit the signature.
     """
     try:
         template = find_template(source, "`inputs`")
-        if list_arguments(preprocessing) == ["x"] and _is_bare_input(template):
-            source, template = {"x": source}, find_template({"x": source}, "`inputs`")
-        names = jax.tree.leaves(template)
-        lengths = {
-            found: length
-            for name, length in preprocessing.get(PAD_TO, {}).items()
-            if (found := _find_name(name, names)) is not None
+    except ValueError as error:
+        raise DataError(str(error)) from error
+    names = jax.tree.leaves(template)
+    forms = {
+        found: form
+        for name, form in read_forms(preprocessing).items()
+        if (found := _find_name(name, names)) is not None
+    }
+    if forward is None:
+        # These are the model's arguments, which the loss may have made in other types.
+        is_positional = type(template) in (tuple, list)
+        forms = {
+            name: form if form.dtype == "bool" else form._replace(dtype=None)
+            for name, form in forms.items()
+            if not is_positional or name == names[0]
         }
-        padded = add_masks(template, lengths)
-        call = None if forward else _match_call(padded, preprocessing.get(CALL))
-        # New rows may have more than the model takes, such as their ids as text.
-        used = set(jax.tree.leaves(padded if call is None else call))
-        wanted = {name for name in names if used & {name, *_list_parts(name, lengths)}}
-        rows = open_rows(source, template, lengths, "`inputs`", wanted)
+    rows, padded = _open(source, template, forms), add_masks(template, forms)
+    inputs = _make_inputs(rows, forms, lambda model: _match_signature(model, padded))
+    if forward is None:
+        return inputs
+    return inputs._replace(
+        apply=lambda model, arrays: forward(model, unflatten_batch(padded, arrays))
+    )
+
+
+def _open(source: Any, template: Template, forms: Forms) -> Rows:
+    try:
+        return open_rows(source, template, forms, "`inputs`")
     except ValueError as error:
         raise DataError(str(error)) from error
 
+
+def _make_inputs(
+    rows: Rows, forms: Forms, find_call: Callable[[Any], Template]
+) -> TreeInputs:
     def read(part: slice) -> Any:
         try:
             arrays = rows.read(np.arange(rows.count)[part])
         except ValueError as error:
             raise DataError(str(error)) from error
-        dtypes = choose_dtypes({name: x.dtype for name, x in arrays.items()})
-        return {n: cast_array(x, f"`{n}`", dtypes[n]) for n, x in arrays.items()}
+        return {
+            name: cast_like(x, f"`{name}`", forms.get(name.removesuffix("/values")))
+            for name, x in arrays.items()
+        }
 
     def apply(model: Any, arrays: Any) -> Any:
-        if forward is not None:
-            return forward(model, unflatten_batch(padded, arrays))
-        args, kwargs = unflatten_batch(call or _match_signature(model, padded), arrays)
+        args, kwargs = unflatten_batch(find_call(model), arrays)
         return model(*args, **kwargs)
 
     return TreeInputs(rows.count, read, apply)
 
 
-def _is_bare_input(template: Template) -> bool:
-    """Returns whether a dict is the model's `x` itself, rather than a batch."""
-    return isinstance(template, dict) and "x" not in template
-
-
-def _list_parts(name: str, lengths: Mapping[str, int]) -> list[str]:
-    return jax.tree.leaves(add_masks(name, lengths))
+def cast_like(array: Any, name: str, form: ArrayForm | None) -> Any:
+    """Casts to the type that an array had in training, or else only to JAX's width."""
+    dtype = jax.numpy.dtype((form and form.dtype) or array.dtype)
+    if dtype.kind in "iu" and array.dtype.kind == "f":
+        dtype = array.dtype  # A feature may have been whole only by chance.
+    return cast_array(array, name, choose_dtypes({name: dtype})[name])
 
 
 def _find_name(name: str, names: Any) -> str | None:
@@ -129,20 +217,10 @@ def _find_name(name: str, names: Any) -> str | None:
     return next((alias for alias in aliases if alias in names), None)
 
 
-def _match_call(template: Template, call: Any) -> Template | None:
-    """Returns `(args, kwargs)` as in training, or None if the names differ."""
-    if call is None:
-        return None
-    is_batch = type(template) in (dict, tuple, list)
-    nodes = name_nodes(template) if is_batch else name_nodes(template, "x")
-    names = jax.tree.map(lambda name: _find_name(name, nodes) or name, call)
-    if not all(name in nodes for name in jax.tree.leaves(names)):
-        return None
-    return jax.tree.map(nodes.__getitem__, (names["args"], names["kwargs"]))
-
-
 def _match_signature(model: Any, template: Template) -> Template:
     """Returns `(args, kwargs)` by the names or the number of the model's arguments."""
+    if not callable(model):
+        raise DataError(f"`{type(model).__name__}` has no `__call__`: {FORWARD_ADVICE}")
     signature = inspect.signature(model.__call__)
     options: list[Template] = [([template], {})]
     if isinstance(template, dict):

@@ -16,6 +16,7 @@ import jax
 from diamond.compiler.islands.island import Island, uses_outermost_axis
 from diamond.compiler.islands.server import build_gradient_island
 from diamond.compiler.plan.plan import find_due_exchanges
+from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.islands.check import find_group_problem
 from diamond.runtime.islands.coordination import Coordinator, LogEventFn
 from diamond.runtime.islands.job import Job
@@ -25,7 +26,6 @@ from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.islands.server.coordinator import ServerCoordinator
 from diamond.runtime.islands.server.member import ServerMember
 from diamond.runtime.islands.transports.interface import Link
-from diamond.runtime.training.session import wrap_value_errors
 
 
 def make_coordinator(

@@ -6,7 +6,7 @@ examples, or a `diamond.Mean`, whose sums and weights are added up separately. I
 silently wrong for, e.g., a contrastive loss or a logged RMSE. A signature does not
 reveal which case applies, so before compilation the values of small batches are
 compared numerically with those of their examples, on real data if available and on
-random data.
+random data. A small term hides from that test, so `example_sums` reads the trace too.
 """
 
 import functools
@@ -63,10 +63,8 @@ def find_coupled(
             random ones. None if no data is available.
     """
     coupled = _test_numerically(loss, names, params, shapes, read_batch)
-    if set(names) - coupled - {"loss"}:
-        nonlinear = find_nonlinear(lambda *a: name_values(loss(*a)), params, shapes)
-        # A loss that divides by a count may rely on the same count in every example.
-        coupled |= nonlinear - {"loss"}
+    if set(names) - coupled:
+        coupled |= find_nonlinear(lambda *a: name_values(loss(*a)), params, shapes)
     return coupled
 
 

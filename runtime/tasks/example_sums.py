@@ -3,17 +3,22 @@
 A precision or a Dice score may equal the mean of its examples on every batch that a
 numerical test tries, e.g. 0 if the model predicts no positives. Its trace shows all the
 same that a sum over examples is divided by another. The batch is traced at a prime
-size, so a shape tells whether an array still has a dim of examples.
+size, so a shape tells whether an array still has a dim of examples, and a constant
+whether a sum is divided by their number.
 """
 
 import enum
+import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import jax
+import numpy as np
 from jax.extend.core import Jaxpr, Literal
 
 from diamond.compiler.compat import iter_inner_jaxprs, unwrap_jaxpr
+from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import BatchShapes, Params
 from diamond.runtime.data.dataset import make_batch_shapes
 
@@ -37,6 +42,14 @@ class _Dependence(enum.IntEnum):
     OTHER = 3
 
 
+@dataclass(frozen=True)
+class _Value:
+    """What is known of an array. `is_divided`: the batch size is among its factors."""
+
+    dependence: _Dependence = _Dependence.NONE
+    is_divided: bool = False
+
+
 def find_nonlinear(
     function: Callable[[Params, Any], dict[str, Any]],
     params: Params,
@@ -57,33 +70,56 @@ def find_nonlinear(
         traced, outputs = jax.make_jaxpr(function, return_shape=True)(params, batch)
     except Exception:  # e.g. a reshape to pairs of examples
         return set()
-    inputs = [_Dependence.NONE] * len(jax.tree.leaves(params))
-    inputs += [_Dependence.EXAMPLES] * len(batch)
+    inputs = [_Value()] * len(jax.tree.leaves(params))
+    inputs += [_Value(_Dependence.EXAMPLES)] * len(batch)
     results = jax.tree.unflatten(
         jax.tree.structure(outputs), _propagate(unwrap_jaxpr(traced), inputs)
     )
-    return {k for k, x in results.items() if _Dependence.OTHER in jax.tree.leaves(x)}
+
+    def is_mean(value: Any) -> bool:
+        if isinstance(value, Mean):  # Its parts are sums by design.
+            return _Dependence.OTHER not in [
+                x.dependence for x in jax.tree.leaves(value)
+            ]
+        is_total = value.dependence == _Dependence.SUM and not value.is_divided
+        return value.dependence != _Dependence.OTHER and not is_total
+
+    return {name for name, value in results.items() if not is_mean(value)}
 
 
-def _propagate(jaxpr: Jaxpr, inputs: Sequence[_Dependence]) -> list[_Dependence]:
+def _propagate(jaxpr: Jaxpr, inputs: Sequence[_Value]) -> list[_Value]:
     known = dict(zip(jaxpr.invars, inputs, strict=True))
 
-    def read(atom: Any) -> _Dependence:
-        is_constant = isinstance(atom, Literal) or atom not in known
-        return _Dependence.NONE if is_constant else known[atom]
+    def read(atom: Any) -> _Value:
+        if isinstance(atom, Literal):
+            return _Value(is_divided=_is_batch_size(atom.val))
+        return known.get(atom, _Value())
 
     for equation in jaxpr.eqns:
-        operands = [read(atom) for atom in equation.invars]
+        name, operands = equation.primitive.name, list(map(read, equation.invars))
         inner = list(iter_inner_jaxprs(equation))
-        if equation.primitive.name in _CALLS and len(inner) == 1:
+        if name in _CALLS and len(inner) == 1:
             results = _propagate(inner[0], operands)
         else:
+            kinds = [operand.dependence for operand in operands]
+            # The size may also be an index, which no product passes on.
+            is_divided = any(operand.is_divided for operand in operands) and (
+                name in (*_SUMS, *_PRODUCTS, "div", *_LINEAR) and name != "gather"
+            )
             results = [
-                _classify(equation.primitive.name, operands, var.aval, bool(inner))
+                _Value(_classify(name, kinds, var.aval, bool(inner)), is_divided)
                 for var in equation.outvars
             ]
         known.update(zip(equation.outvars, results, strict=True))
     return [read(atom) for atom in jaxpr.outvars]
+
+
+def _is_batch_size(constant: Any) -> bool:
+    """Returns whether a number is a multiple of the batch size, or its reciprocal."""
+    if np.ndim(constant) or not 0 < abs(number := float(constant)) < math.inf:
+        return False
+    multiple = max(abs(number), 1 / abs(number)) / NUM_EXAMPLES
+    return math.isclose(multiple, round(multiple), rel_tol=1e-6)
 
 
 def _classify(
@@ -93,9 +129,9 @@ def _classify(
     has_examples = any(
         n and n % NUM_EXAMPLES == 0 for n in getattr(result, "shape", ())
     )
+    if is_opaque and not has_examples and worst != _Dependence.OTHER:
+        return _Dependence.NONE  # A loop or a branch is left to the numerical test.
     if worst == _Dependence.EXAMPLES and not has_examples:
-        if is_opaque:  # A loop or a branch is left to the numerical test.
-            return _Dependence.NONE
         return _Dependence.SUM if primitive in _SUMS else _Dependence.OTHER
     if worst != _Dependence.SUM:
         return worst

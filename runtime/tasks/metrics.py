@@ -163,18 +163,27 @@ def compute_metrics(
             )
             scores[name] = _compute_perplexity(log_loss)
         elif isinstance(metric, MeanAbsoluteError | R2):
-            from sklearn.metrics import mean_absolute_error, r2_score  # slow to import
-
-            score = r2_score if isinstance(metric, R2) else mean_absolute_error
-            shape = (len(targets), -1)
-            scores[name] = math.nan
-            if np.isfinite(outputs).all():
-                scores[name] = float(
-                    score(targets.reshape(shape), outputs.reshape(shape))
-                )
+            scores[name] = _score_regression(metric, outputs, targets)
         else:
             scores[name] = _score_classification(metric, loss, outputs, targets)
     return scores
+
+
+def _score_regression(
+    metric: MeanAbsoluteError | R2, outputs: Array, targets: Array
+) -> float:
+    """Averages over the targets' columns, leaving out targets that are missing."""
+    from sklearn.metrics import mean_absolute_error, r2_score  # slow to import
+
+    score = r2_score if isinstance(metric, R2) else mean_absolute_error
+    outputs, targets = (x.reshape(len(targets), -1) for x in (outputs, targets))
+    is_known = ~np.isnan(targets)
+    if not is_known.any() or not np.isfinite(outputs[is_known]).all():
+        return math.nan
+    if is_known.all():
+        return float(score(targets, outputs))
+    columns = zip(targets.T, outputs.T, is_known.T, strict=True)
+    return float(np.mean([score(y[ok], x[ok]) for y, x, ok in columns if ok.any()]))
 
 
 def _compute_perplexity(mean_loss: float) -> float:

@@ -149,6 +149,10 @@ def _list_training_settings(block: nnx.Module) -> list[tuple[Any, ...]]:
             settings.append(
                 (path, layer.rate, layer.broadcast_dims, layer.deterministic)
             )
+        elif isinstance(layer, nnx.MultiHeadAttention):
+            settings.append(
+                (path, layer.dropout_rate, layer.broadcast_dropout, layer.deterministic)
+            )
         elif isinstance(layer, nnx.BatchNorm):
             settings.append((path, layer.momentum, layer.use_running_average))
     return settings

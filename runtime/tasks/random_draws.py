@@ -6,7 +6,6 @@ so the training loss is traced for two numbers of examples, and the shapes are c
 """
 
 import math
-import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -32,6 +31,7 @@ from diamond.runtime.models.example_keys import (
     Shape,
 )
 from diamond.runtime.tasks.tracing import trace_init
+from diamond.runtime.user_warnings import warn_user
 
 
 class _Draw(NamedTuple):
@@ -101,7 +101,7 @@ def check_random_draws(task: Task, scheme: Scheme, shapes: BatchShapes) -> None:
     if doubts:
         hint = ". To share `[1, ...]`, a microbatch needs two examples or more"
         hint = hint if num_examples == 1 else ""
-        warnings.warn(f"{doubts[0]}: {SHAPE_ADVICE}{hint}", stacklevel=4)
+        warn_user(f"{doubts[0]}: {SHAPE_ADVICE}{hint}")
 
 
 def _trace_draws(

@@ -5,12 +5,11 @@
     any other logged value               by the loss itself, from the outputs of all
                                          examples, if these can be collected
 
-The user is warned of every value that is only an average over batches or their parts.
+The user is warned of each logged value that is an average over batches or their parts.
 """
 
 import functools
 import math
-import warnings
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -37,6 +36,7 @@ from diamond.runtime.tasks.precision import widen_to_fp64
 from diamond.runtime.tasks.user_loss import count_batch_parts
 from diamond.runtime.tasks.user_measure import measure_values, report_values
 from diamond.runtime.tasks.user_metrics import CALLED, FORWARDED, PLAIN, Forward
+from diamond.runtime.user_warnings import warn_user
 
 # Outputs that are collected unasked, for a logged value, may take this much memory.
 MAX_OUTPUT_BYTES = 2**30
@@ -152,14 +152,18 @@ def _choose_outputs(job: LossEvaluation, *, is_for_scheme: bool) -> str:
     """Returns the kind of outputs that the scheme's metrics or the user's get."""
     if job.forward is not None:
         return FORWARDED
+
+    def list_arrays(batch: Batch) -> list[Any]:
+        """Returns the model's arguments that have a row for each example."""
+        rows = next(iter(batch.values())).shape[:1]
+        leaves = jax.tree.leaves(find_model_call(job.loss, batch).positional)
+        return [x for x in leaves if getattr(x, "shape", ())[:1] == rows]
+
     try:
-        arguments = jax.eval_shape(
-            lambda batch: [None for _ in find_model_call(job.loss, batch).positional],
-            dict(job.shapes),
-        )
+        arguments = jax.eval_shape(list_arrays, dict(job.shapes))
     except Exception:  # The probe is no module, which a loss may notice in any way.
         arguments = None
-    # The scheme's metrics are defined on `model(x)`, unless the model takes more.
+    # The scheme's metrics are defined on `model(x)`, unless it takes more arrays.
     if is_for_scheme and "x" in job.shapes and len(arguments or ()) < 2:
         return PLAIN
     if arguments is None:
@@ -203,9 +207,8 @@ def _warn_of_averages(names: list[str], num_parts: int, are_exact: bool) -> None
         else "evaluations report an average over batches"
     )
     listed = join_words(names, "and")
-    warnings.warn(
+    warn_user(
         f"{listed} beside the loss {'are not means' if names[1:] else 'is not a mean'} "
         f"over examples: {', and '.join(consequences)}. Log a ratio as "
-        "`diamond.Mean(sum, weight)`, and pass anything else in `metrics`",
-        stacklevel=5,
+        "`diamond.Mean(sum, weight)`, and pass anything else in `metrics`"
     )

@@ -5,7 +5,6 @@ a dict `aux` of such values to log.
 """
 
 import math
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -30,6 +29,7 @@ from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.tasks.decomposition import ReadBatch, find_coupled
 from diamond.runtime.tasks.losses import LossFn
+from diamond.runtime.user_warnings import warn_user
 
 # Keys that `metrics.jsonl` and evaluations already use, and that `aux` must avoid.
 RESERVED_NAMES = (
@@ -111,13 +111,12 @@ def check_user_loss(
     if aux or not gathered:
         coupled |= find_coupled(exact_task.loss, names, params, shapes, read_batch)
     if "loss" in coupled and not gathered and (n := count_batch_parts(scheme)) > 1:
-        warnings.warn(
+        warn_user(
             "the loss of a batch is not the mean of its examples' losses, and it is "
             f"computed separately for each of {n} parts of a batch: this trains "
             "differently than on one device. If the loss divides by a weight, return "
-            "`diamond.Mean(sum, weight)`; if it compares examples, use "
-            "`diamond.gather_batch`",
-            stacklevel=4,
+            "`diamond.Mean(sum, weight)`; if a term compares or pools examples, use "
+            "`diamond.gather_batch`"
         )
     return task._replace(differentiable_gathers=gathered), names, coupled
 

@@ -75,7 +75,8 @@ def check_output_rows(outputs: Any, num_examples: int) -> None:
         if getattr(node, "shape", (num_examples,))[:1] != (num_examples,):
             raise ValueError(
                 f"`{name}` of the model has shape {node.shape}, which has no row for "
-                f"each of the {num_examples} examples: {FORWARD_ADVICE} without it"
+                f"each of {num_examples} examples: return only such arrays from "
+                "`forward=lambda model, batch: ...`, whose `batch` has the data's form"
             )
 
 
@@ -155,7 +156,10 @@ def _call_metric(name: str, metric: UserMetric, outputs: Any, batch: Any) -> flo
         return float(value)
     if np.ndim(value) or np.asarray(value).dtype.kind not in "biuf":
         kind = f"shape {np.shape(value)}" if np.ndim(value) else type(value).__name__
-        raise ValueError(f"the metric `{name}` must return one number, not {kind}")
+        raise ValueError(
+            f"the metric `{name}` must return one number, not {kind}: give each number "
+            "its own entry in `metrics`"
+        )
     return float(value)
 
 

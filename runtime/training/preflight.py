@@ -3,7 +3,9 @@
 from collections.abc import Iterator
 
 import jax
+from jax.extend.core import Jaxpr
 
+from diamond.compiler.compat import iter_inner_jaxprs
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.evaluation import is_lower_better
@@ -42,9 +44,34 @@ def check_data(data: Dataset, task: Task, num_steps: int) -> None:
 
 def try_evaluation(engine: Engine, data: Dataset, seed: int) -> None:
     """Evaluates the initial model, which runs the user's metrics on real outputs."""
-    held_out = data.held_out()
-    if len(next(iter(held_out.values()))):
-        engine.evaluate(engine.init(jax.random.key(seed)), held_out)
+    engine.evaluate(engine.init(jax.random.key(seed)), data.held_out())
+
+
+def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:
+    """Warns if the model or the loss computes in a type that wraps around."""
+    shapes = data.example_shapes()
+    names = [
+        n for n, x in shapes.items() if x.dtype.kind == "u" and x.dtype.itemsize < 4
+    ]
+    if not names:
+        return
+
+    def wraps(jaxpr: Jaxpr) -> bool:
+        return any(
+            any(map(wraps, iter_inner_jaxprs(equation)))
+            or (
+                equation.primitive.name in ("add", "sub", "mul", "neg", "integer_pow")
+                and getattr(equation.outvars[0].aval, "dtype", None) == dtype
+            )
+            for equation in jaxpr.eqns
+        )
+
+    dtype = shapes[names[0]].dtype
+    if wraps(jax.make_jaxpr(task.loss)(trace_model_state(task), shapes).jaxpr):
+        yield (
+            f"`{names[0]}` is {dtype}, and your code computes in that type, where "
+            "0 - 1 is a large number: cast it to a float first"
+        )
 
 
 def describe_directions(train: Train) -> Iterator[str]:

@@ -21,6 +21,8 @@ from diamond.runtime import failures
 from diamond.runtime.checkpoints import CheckpointReader, abstract_state
 from diamond.runtime.checkpoints.identity import Meta, describe_run, describe_student
 from diamond.runtime.data import Dataset, LocalDataset
+from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
@@ -42,10 +44,7 @@ from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import LEDGER_FILE, RunDirectory, open_run
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.sent_bytes import make_byte_counter
-from diamond.runtime.training.session import (
-    Session,
-    wrap_value_errors,
-)
+from diamond.runtime.training.session import Session
 from diamond.runtime.training.site_metrics import make_evaluate_fn
 
 
@@ -116,6 +115,8 @@ def run_session(
     with fail_together(peers):
         for warning in describe_idle_settings(scheme.train, session.data):
             progress.note(f"warning: {warning}")
+        for warning in preflight.describe_narrow_arithmetic(session.data, session.task):
+            progress.note(f"warning: {warning}")
         for note in preflight.describe_directions(scheme.train):
             progress.note(note)
         preflight.check_data(session.data, session.task, steps)
@@ -132,7 +133,9 @@ def run_session(
         else:
             engine = session.make_reference_engine()
             count_bytes = None  # It only simulates communication, so log no traffic.
-        if session.has_user_metrics:
+        if session.has_user_metrics and not count_held_out(session.data):
+            progress.note("warning: `metrics` have no effect, as no data is held out")
+        elif session.has_user_metrics:
             with progress.show_activity("trying the metrics"):
                 preflight.try_evaluation(engine, session.data, scheme.train.seed)
         result = train(

@@ -6,10 +6,9 @@ resulting `Session` lazily derives the plan (the compiler's schedule of communic
 and the program (the compiled JAX step), so each command only pays for what it uses.
 """
 
-import contextlib
 import functools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -32,14 +31,13 @@ from diamond.compiler.program.overlap_plan import (
     split_devices,
 )
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.sites import find_site_axis
 from diamond.dsl.vocabulary import Epochs, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices
 from diamond.runtime.checkpoints.identity import describe_settings
-from diamond.runtime.data import Dataset, format_1
+from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.explain import (
     describe_parties,
@@ -47,31 +45,26 @@ from diamond.runtime.data.explain import (
     describe_sites,
 )
 from diamond.runtime.data.open import convert_epochs
-from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_data import PAD_TO
-from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.data.user_arrays import FORMS
 from diamond.runtime.failures import (
-    Failure,
     InvalidSchemeError,
     SetupError,
     UncertifiedError,
+    wrap_value_errors,
 )
 from diamond.runtime.processes import ALONE, Peers, placement
 from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.processes.peers import (
     check_same_settings,
-    fail_together,
-    gather_results,
 )
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.muon import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.run_directory import RunDirectory
+from diamond.runtime.training.loading import build_task, load_data
 from diamond.runtime.weights.pretrained_files import encode_files
-from diamond.runtime.weights.start import start_from_weights
 
 _NO_OVERLAP_MESSAGE = (
     "--overlap has no effect here: it needs `pipelined`, or `local` with a delay, over "
@@ -248,12 +241,7 @@ def open_session(
             "`quorum` has no effect in a single program, where no replica can be late: "
             "it applies under `diamondc launch --engine actors`"
         )
-    is_format_1 = run_dir is not None and peers.run_on_first(
-        RunDirectory(run_dir).began_in_format_1
-    )
-    with format_1.activate(is_format_1):
-        data = _load_data(scheme, root, user_data, peers, note)
-    data, template = flatten_dataset(data, scheme.train.precision)
+    data, template = load_data(scheme, root, user_data, peers, note, run_dir)
     counts_epochs = isinstance(scheme.train.steps, Epochs)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
@@ -283,9 +271,9 @@ def open_session(
 
     with wrap_value_errors():
         user_parts = user_parts.with_plugins(scheme)
-        task = _build_task(scheme, root, data, template, user_parts)
+        task = build_task(scheme, root, data, template, user_parts)
         inputs = dict(data.fingerprint.preprocessing)
-        if PAD_TO in inputs:
+        if FORMS in inputs:
             inputs[CALL] = describe_call(
                 user_parts.loss, template, data.example_shapes()
             )
@@ -315,44 +303,6 @@ def open_session(
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
         return session
-
-
-def _load_data(
-    scheme: Scheme, root: Path, data: Dataset | None, peers: Peers, note: LogFn
-) -> Dataset:
-    """Opens the scheme's data unless `data` overrides it, on all processes together."""
-    if scheme.data is None and data is None:
-        raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
-    # This may fail on a single host, e.g. on a missing file.
-    with fail_together(peers), wrap_value_errors():
-        if data is None:
-            gather = functools.partial(gather_results, peers)
-            data = open_scheme_data(
-                scheme, root, peers.rank, peers.num_processes, note, gather
-            )
-    return gather_site_metadata(data, peers.all_gather)
-
-
-def _build_task(
-    scheme: Scheme, root: Path, data: Dataset, template: Template, user_parts: UserParts
-) -> Task:
-    """Builds the model, loss and optimizer, starting from any pretrained weights."""
-    if scheme.distill is not None and user_parts.model is not None:
-        raise InvalidSchemeError(
-            "`distill` supports only built-in models: remove it, or use one of them"
-        )
-    if scheme.distill is not None and (user_parts.loss or user_parts.metrics):
-        raise InvalidSchemeError(
-            "`distill` supports only the scheme's loss and metrics: remove it, or use "
-            "those"
-        )
-    # A process that holds only its own site's data cannot read a full sample batch.
-    has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
-    read_batch = (lambda: data.batch_at(0)) if has_all_data else None
-    task = user_parts.make_task(
-        scheme, data, data.example_shapes(), read_batch, template
-    )
-    return start_from_weights(task, scheme, root)
 
 
 def _check_options(
@@ -387,14 +337,3 @@ def _check_options(
 def count_mesh_devices(scheme: Scheme) -> int:
     """Returns the number of devices of a scheme's mesh."""
     return math.prod(axis.size for axis in scheme.mesh)
-
-
-@contextlib.contextmanager
-def wrap_value_errors() -> Iterator[None]:
-    """Re-raises a `ValueError` from the model or compiler as `InvalidSchemeError`."""
-    try:
-        yield
-    except Failure:  # `DataError` is also a `ValueError`, but has its own exit code.
-        raise
-    except ValueError as error:
-        raise InvalidSchemeError(str(error)) from error

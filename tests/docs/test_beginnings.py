@@ -50,10 +50,19 @@ def test_from_jax(tmp_path, monkeypatch) -> None:
     jax.tree.map(np.testing.assert_array_equal, names["resumed"], names["carry"])
 
 
+@pytest.mark.slow
+def test_any_job(tmp_path, monkeypatch) -> None:
+    jax.devices()  # before the page sets flags for its own process
+    names = run_page("any_job", tmp_path, monkeypatch)
+    assert names["result"].best_metrics["auc"] > 0.95
+    rude = names["predictions"]["rude"] > 0
+    assert rude[:, :3].tolist() == [[True, False, False], [False] * 3]
+
+
 def test_from_pytorch(tmp_path, monkeypatch) -> None:
     torch = pytest.importorskip("torch", reason="needs torch")
     names = run_page("from_pytorch", tmp_path, monkeypatch)
-    batch = names["data"].batch_at(0)
+    batch = dict(zip("xy", names["data"].batch_at(0), strict=True))
     own = {"model": names["Ours"], "batch": batch}
     program = diamond.compile(names["scheme"], **own, root=tmp_path)
     start = program.model(program.init(jax.random.key(0)))

@@ -12,7 +12,7 @@ import pytest
 
 import diamond
 from diamond.compiler.step.batch_tree import make_template
-from diamond.runtime.data import user_rows
+from diamond.runtime.data import format_1, user_rows
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.failures import DataError
 
@@ -105,6 +105,7 @@ def test_tables_and_other_mappings_are_dicts():
         ({"x": list(X), "y": list(X)}, {"x": "x", "y": "y"}),
         ({"x": X.tolist()}, {"x": "x"}),
         ({"x": [X, X], "y": Y}, {"x": ["x/0", "x/1"], "y": "y"}),  # collated by PyTorch
+        (((X[:2], X[:2]), Y[:2]), (("x/0", "x/1"), "y")),
         ([X, Y], ["x", "y"]),
     ],
 )
@@ -129,6 +130,27 @@ def test_sequences_are_padded_with_a_mask():
                 assert ids[is_real].tolist() == lists[row]
     pairs = diamond.dataset([(X[:2], 0), (X[:1], 1)], batch=2, pad_to={0: 5})
     assert pairs.batch_at(0)[0].values.shape == (2, 5, 3)
+
+
+def test_a_batch_of_empty_sequences_has_the_dims_of_the_others():
+    data = diamond.dataset([{"s": []}, {"s": [[1.0, 2.0]]}], batch=1, pad_to={"s": 3})
+    assert {data.batch_at(step)["s"].values.shape for step in (0, 1)} == {(1, 3, 2)}
+
+
+def test_held_out_columns_are_matched_by_name():
+    table = pa.table({"a": X[:, 0], "b": X[:, 1]})
+    data = diamond.dataset((table, Y), batch=4, held_out=(table.select([1, 0]), Y))
+    np.testing.assert_array_equal(data.held_out()[0], X[:, :2])
+
+
+def test_a_run_of_format_1_keeps_its_32_bits():
+    data, notes = diamond.dataset({"x": X.astype(np.uint8)}, batch=4), []
+    with format_1.activate():
+        flat, _ = flatten_dataset(data, "fp32", notes.append)
+    assert flat.batch_at(0)["x"].dtype == np.int32
+    assert flat.fingerprint.preprocessing == format_1.MARKER
+    assert flat.fingerprint.digests == data.fingerprint.digests
+    assert "`x` is int32, not uint8" in notes[0]
 
 
 def test_a_process_reads_only_its_rows_and_a_restart_the_same_ones():
@@ -191,6 +213,7 @@ class Loader:
             "example 7 of the data is None",
         ),
         (Rows(int, sys.maxsize), {}, "the data is endless"),
+        (Rows(lambda row: 1 / (7 - row)), {}, "example 7 of the data raises ZeroDiv"),
         (Loader(), {}, "pass its `dataset`"),
         (iter([]), {}, "arrays, a dataset with `__len__`"),
         ({"train": rows_of({"x": X})}, {}, "`train` of the data holds whole examples"),
@@ -210,6 +233,10 @@ def test_missing_values_and_whole_numbers_that_float32_rounds_are_announced():
         diamond.dataset(pa.table({"y": [1.0, None]}), batch=2)
     with pytest.warns(UserWarning, match="`time` has whole numbers"):
         diamond.dataset({"time": 1.7e9 + np.arange(4)}, batch=4)
+    with pytest.warns(UserWarning, match="`x` has whole numbers"):
+        diamond.dataset(
+            (pa.table({"t": 10**12 + Y.astype(int), "f": Y / 3}), Y), batch=4
+        )
     with warnings.catch_warnings(action="error"):
         diamond.dataset({"x": 1.7e9 + np.arange(4) / 3, "y": np.ones(4)}, batch=4)
 

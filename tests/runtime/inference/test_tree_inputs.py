@@ -1,6 +1,7 @@
 """`predict` with several inputs and outputs."""
 
 import csv
+import json
 
 import jax
 import jax.numpy as jnp
@@ -27,8 +28,11 @@ def passed(source, training, loss, pad_to=None, forward=None):
     data = diamond.dataset(training, batch=1, pad_to=pad_to)
     call = describe_call(loss, data.template, data.flat.example_shapes())
     form = {**data.fingerprint.preprocessing, "call": call}
-    assert tree_inputs.is_tree(source, form)
-    inputs = tree_inputs.open_tree(source, form, forward)
+    form = json.loads(json.dumps(form))
+    inputs = None if forward else tree_inputs.open_like_training(source, form)
+    if inputs is None:
+        assert tree_inputs.is_tree(source, form)
+        inputs = tree_inputs.open_tree(source, form, forward)
     return inputs.apply(Two(), inputs.read(slice(None)))
 
 
@@ -39,6 +43,8 @@ NAMED = (
 COMPUTED = NAMED[0], lambda model, batch: model(batch["a"], ~batch["b"])
 TRIPLE = (A, B, A), lambda model, batch: model(batch[0], batch[1])
 NESTED = {"in": {"a": A, "b": B}}, lambda model, batch: model(*batch["in"].values())
+INNER = ((A, B), A), lambda model, batch: model(*batch[0])
+MATRIX = (pa.table({"p": A[:, 0], "q": A[:, 1]}), B, A), TRIPLE[1]
 
 
 @pytest.mark.parametrize(
@@ -54,6 +60,13 @@ NESTED = {"in": {"a": A, "b": B}}, lambda model, batch: model(*batch["in"].value
         ((A, B), TRIPLE),
         (list(zip(A, B, A, strict=True)), TRIPLE),
         ({"in": {"b": B, "a": A}}, NESTED),
+        ([{"a": a, "b": b} for a, b in zip(A, B, strict=True)], NESTED),
+        ({"a": A.astype(int), "b": B.astype(int)}, NAMED),
+        ((A, B), INNER),
+        (((A, B),), INNER),
+        (list(zip(A, B, strict=True)), INNER),
+        ([((a, b),) for a, b in zip(A, B, strict=True)], INNER),
+        ((pa.table({"q": A[:, 1], "id": list("xyz"), "p": A[:, 0]}), B), MATRIX),
     ],
 )
 def test_a_model_gets_its_arguments_as_in_training_or_by_their_names(source, job):
@@ -68,6 +81,8 @@ def test_new_sequences_are_padded_like_those_of_training():
         values, mask = passed(source, *job)
         assert values.tolist() == [[7, 0, 0], [8, 9, 0]]
         assert mask.sum(axis=1).tolist() == [1, 2]
+    job = [([1], 0)], job[1], {0: 6}
+    assert passed([np.arange(5)], *job)[1].tolist() == [[True] * 5 + [False]]
 
 
 def test_inputs_that_the_loss_computed_need_a_function():

@@ -13,6 +13,9 @@ import diamond
 from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.example_sums import find_nonlinear
+from diamond.runtime.tasks.metrics import compute_metrics
+from diamond.runtime.tasks.task import make_task
+from diamond.runtime.training.preflight import describe_narrow_arithmetic
 
 RNG = np.random.default_rng(0)
 HELD_OUT = {
@@ -105,10 +108,13 @@ def test_ratios_are_found_in_the_trace_whatever_the_values():
             "masked": jnp.mean(y, where=mask),
             "variance": jnp.var(y),
             "first": y[0],
+            "count": jnp.sum(y > 9),
+            "scaled": jnp.sum(y[jnp.arange(len(y))]) / 3,
+            "by_hand": jnp.sum(y) * (1 / len(y)) + jnp.sum(y / y.size),
         }
 
     found = find_nonlinear(values, jnp.ones(3), BATCH)
-    assert found == {"precision", "masked", "variance", "first"}
+    assert found == {"precision", "masked", "variance", "first", "count", "scaled"}
 
 
 @pytest.mark.slow
@@ -193,6 +199,76 @@ def test_metrics_without_fitting_outputs_are_refused(loss, train, others, words)
 def test_a_function_among_the_schemes_metrics_is_sent_to_the_right_argument():
     with pytest.raises(TypeError, match=r"diamond.run\(.*metrics="):
         diamond.Train(metrics=(r2,))
+
+
+@pytest.mark.parametrize("offset", [128, 128.0])
+def test_arithmetic_in_bytes_is_announced(offset):
+    data = diamond.dataset({"x": np.ones((4, 3), np.uint8)}, batch=4).flat
+    task = make_task(
+        scheme_of(), model=Head, loss=lambda model, b: model(b["x"] - offset).mean()
+    )
+    notes = list(describe_narrow_arithmetic(data, task))
+    assert len(notes) == isinstance(offset, int)
+
+
+@pytest.mark.slow
+def test_the_schemes_metrics_do_not_get_a_flag_of_training():
+    def loss(model, batch):
+        return jnp.mean((model(batch["x"], False) - batch["y"]) ** 2)
+
+    program = diamond.compile(
+        scheme_of(metrics=[diamond.R2()]), Head, loss, batch=BATCH
+    )
+    state = program.init(jax.random.key(0))
+    expected = r2_score(HELD_OUT["y"], program.model(state)(HELD_OUT["x"]))
+    assert program.evaluate(state, HELD_OUT)["r2"] == pytest.approx(expected, 1e-5)
+
+
+@pytest.mark.slow
+def test_a_single_last_example_joins_the_batch_before_it():
+    def spread(model, batch):
+        return jnp.std(errors_of(model, batch), ddof=1)
+
+    program = diamond.compile(scheme_of(), Heads, spread, batch=BATCH)
+    state, five = (
+        program.init(jax.random.key(0)),
+        {k: x[:5] for k, x in HELD_OUT.items()},
+    )
+    expected = float(spread(program.model(state), five))
+    assert program.evaluate(state, five)["loss"] == pytest.approx(expected, 1e-5)
+
+
+def test_a_small_term_that_pools_examples_is_announced():
+    def loss(model, batch):
+        errors, mask = errors_of(model, batch) ** 2, batch["mask"][:, 0]
+        dice = jnp.sum(errors * mask) / (jnp.sum(errors) + jnp.sum(mask))
+        return diamond.Mean(jnp.sum(errors), jnp.sum(mask)) + 1e-6 * dice
+
+    with pytest.warns(UserWarning, match="compares or pools examples") as caught:
+        diamond.compile(scheme_of(2), Heads, loss, batch=BATCH)
+    assert caught[0].filename == __file__
+
+
+@pytest.mark.slow
+def test_a_boolean_mask_can_be_gathered():
+    def loss(model, batch):
+        errors, mask = diamond.gather_batch((errors_of(model, batch), batch["mask"]))
+        return jnp.mean(errors**2, where=mask[:, 0])
+
+    program = diamond.compile(scheme_of(2), Heads, loss, batch=BATCH)
+    state = program.init(jax.random.key(0))
+    expected = float(loss(program.model(state), BATCH))
+    assert program.step(state, BATCH)[1]["loss"].mean() == pytest.approx(expected, 1e-5)
+    program.certify()
+
+
+def test_missing_targets_are_left_out():
+    targets, outputs = (
+        np.array([[1, np.nan], [3, 5], [np.nan, 7]]),
+        np.full((3, 2), 4.0),
+    )
+    metrics = compute_metrics([diamond.MeanAbsoluteError()], None, outputs, targets, 0)
+    assert metrics == {"mean_absolute_error": 2.0}
 
 
 def by_fours(model, batch):

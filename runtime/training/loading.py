@@ -1,0 +1,73 @@
+"""Opens the data and builds the task of a session, with the user's overrides."""
+
+import functools
+from pathlib import Path
+
+from diamond.compiler.step.batch_tree import Template
+from diamond.compiler.step.task import Task
+from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.data import Dataset, format_1
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.failures import (
+    InvalidSchemeError,
+    wrap_value_errors,
+)
+from diamond.runtime.processes import Peers
+from diamond.runtime.processes.peers import (
+    fail_together,
+    gather_results,
+)
+from diamond.runtime.tasks.user_parts import UserParts
+from diamond.runtime.training.run_directory import RunDirectory
+from diamond.runtime.weights.start import start_from_weights
+
+
+def load_data(
+    scheme: Scheme,
+    root: Path,
+    data: Dataset | None,
+    peers: Peers,
+    note: LogFn,
+    run_dir: Path | None,
+) -> tuple[Dataset, Template]:
+    """Opens the scheme's data unless `data` overrides it, on all processes together."""
+    if scheme.data is None and data is None:
+        raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
+    is_format_1 = run_dir is not None and peers.run_on_first(
+        RunDirectory(run_dir).began_in_format_1
+    )
+    with format_1.activate(is_format_1):
+        # This may fail on a single host, e.g. on a missing file.
+        with fail_together(peers), wrap_value_errors():
+            if data is None:
+                gather = functools.partial(gather_results, peers)
+                data = open_scheme_data(
+                    scheme, root, peers.rank, peers.num_processes, note, gather
+                )
+        data = gather_site_metadata(data, peers.all_gather)
+        return flatten_dataset(data, scheme.train.precision, note)
+
+
+def build_task(
+    scheme: Scheme, root: Path, data: Dataset, template: Template, user_parts: UserParts
+) -> Task:
+    """Builds the model, loss and optimizer, starting from any pretrained weights."""
+    if scheme.distill is not None and user_parts.model is not None:
+        raise InvalidSchemeError(
+            "`distill` supports only built-in models: remove it, or use one of them"
+        )
+    if scheme.distill is not None and (user_parts.loss or user_parts.metrics):
+        raise InvalidSchemeError(
+            "`distill` supports only the scheme's loss and metrics: remove it, or use "
+            "those"
+        )
+    # A process that holds only its own site's data cannot read a full sample batch.
+    has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
+    read_batch = (lambda: data.batch_at(0)) if has_all_data else None
+    task = user_parts.make_task(
+        scheme, data, data.example_shapes(), read_batch, template
+    )
+    return start_from_weights(task, scheme, root)
