@@ -92,7 +92,6 @@ CODECS = (
     "int4",
     "qsgd",
     "ternary",
-    "onebit(start = 250)",
     "topk",
     "randomk",
     "powersgd",
@@ -102,6 +101,8 @@ CASES = (
     *(Case(consistency=rule) for rule in RULES),
     *(Case(centralization=who) for who in CENTRALIZATIONS),
     *(Case(compression=codec) for codec in CODECS),
+    # With Adam's default `eps`, rounding alone decides whether `onebit` diverges.
+    Case(compression="onebit(start = 250)", optimizer=ADAMW[:-1] + ", eps = 1e-6)"),
     # Signs with feedback are a method for SGD; momentum is DGC's own; and a vote has
     # the size of the learning rate.
     Case(compression="sign", optimizer=SGD),
