@@ -12,7 +12,12 @@ from diamond.dsl.check.context import Context
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.data import find_path_problem
-from diamond.dsl.vocabulary.hugging_face import CONFIG, find_differences, read_settings
+from diamond.dsl.vocabulary.hugging_face import (
+    CONFIG,
+    find_differences,
+    read_settings,
+    shorten_context,
+)
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 
@@ -38,6 +43,8 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
     pretrained_span = ctx.spans["train", "pretrained"]
     try:
         settings = read_settings(directory)
+        if ("model", "context") in ctx.spans:
+            settings = shorten_context(settings, model.context)
         pretrained_model = replace(model, **settings)
     except (ValueError, TypeError) as error:
         message = f"cannot load `{path}` as a `transformer`: {error}"
@@ -56,7 +63,9 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
             "D150",
             f"`{setting}` is {value}, but `{path}` has {expected}",
             ctx.spans["model", setting],
-            help="remove this setting",
+            help=f"use at most {expected}"
+            if setting == "context"
+            else "remove this setting",
             labels=(Label(pretrained_span, "the weights are loaded here"),),
         )
     return replace(scheme, model=pretrained_model)

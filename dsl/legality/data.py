@@ -65,7 +65,12 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
     tokenizer and is not implemented for expert, pipeline or sequence parallelism.
     """
     text = scheme.data
-    if not isinstance(text, Text) or text.separator is None:
+    if not isinstance(text, Text):
+        return
+    if text.separator is None:
+        if text.split_files:
+            message = "`split_files` has no effect without a `separator`"
+            yield warn_no_effect(message, ("data", "split_files"), "a `separator`")
         return
     path = ("data", "separator")
     if text.tokenizer is None:

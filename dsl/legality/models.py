@@ -290,6 +290,29 @@ def _find_train_mode_setting(model: Model | None) -> str | None:
     return "dropout" if model.dropout else None
 
 
+def check_positions(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that `max_positions` is used with learned positions, and covers them."""
+    model = scheme.model
+    if not isinstance(model, Transformer) or model.max_positions is None:
+        return
+    path = ("model", "max_positions")
+    if model.positions != "learned":
+        yield warn_no_effect(
+            f"`max_positions` has no effect with `positions = {model.positions}`",
+            path,
+            "`positions = learned`",
+        )
+    elif model.max_positions < model.context:
+        yield Finding(
+            "D155",
+            f"`max_positions` is {model.max_positions}, but `context` is "
+            f"{model.context}",
+            path,
+            expected=f"at least {model.context}",
+            labels=((("model", "context"), f"{model.context} tokens"),),
+        )
+
+
 def check_rope(scheme: Scheme) -> Iterator[Finding]:
     """Checks that `rope_scaling` is used with RoPE and has ordered frequency bounds."""
     model = scheme.model

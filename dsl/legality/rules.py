@@ -84,6 +84,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     pretrained.check_adapters,
     sequence.check_window,
     models.check_rope,
+    models.check_positions,
 )
 # Rules about exchanges and parallelism. Findings that involve an unimplemented
 # term are dropped, because that term has to be replaced anyway.

@@ -74,6 +74,10 @@ class Text(Term):
         default=None,
     )
     held_out: float = _held_out_arg(0.05)
+    split_files: bool = arg(
+        "let a `separator` inside a file end a document; by default, it is rejected",
+        default=False,
+    )
 
 
 @record

@@ -7,36 +7,47 @@ would still load but compute a different function.
 """
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.hugging_face_keys import (
+    DEFAULT_KV_HEADS,
+    GPT2_ALIASES,
+    Config,
+    parse_gpt2,
+    parse_llama,
+    unsupported_error,
+)
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
 
 CONFIG = "config.json"
+SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
 MAX_CONFIG_BYTES = 2**20
-Config = Mapping[str, Any]
 # Settings that belong to a training run, and need not survive an export.
 TRAINING_SETTINGS = frozenset({"context", "dropout"})
 # For each supported `model_type`, the allowed values of options that `Transformer`
 # cannot vary. An absent option is assumed to have the first value.
 FIXED_OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
-    "llama": {"hidden_act": ("silu",)},
-    "mistral": {"hidden_act": ("silu",)},
-    "qwen2": {"hidden_act": ("silu",), "use_sliding_window": (False,)},
-    "qwen3": {
-        "hidden_act": ("silu",),
-        "use_sliding_window": (False,),
-        "attention_bias": (False,),
-    },
+    "llama": {"hidden_act": ("silu", "swish")},
+    "mistral": {"hidden_act": ("silu", "swish")},
+    "qwen2": {"hidden_act": ("silu", "swish")},
+    "qwen3": {"hidden_act": ("silu", "swish"), "attention_bias": (False,)},
     "gpt2": {
-        "activation_function": ("gelu_new", "gelu_pytorch_tanh"),
+        "activation_function": ("gelu_new", "gelu_pytorch_tanh", "gelu_fast"),
         "scale_attn_weights": (True,),
         "scale_attn_by_inverse_layer_idx": (False,),
         "add_cross_attention": (False,),
     },
+}
+# Keys that change any architecture, or its files, with their harmless values.
+COMMON_OPTIONS: dict[str, tuple[Any, ...]] = {
+    "is_causal": (True,),
+    "quantization_config": (None,),
+    "per_layer_config": (None, {}),
+    "configuration_files": (None, []),
+    "transformers_weights": (None, SINGLE_FILE),
 }
 
 
@@ -59,7 +70,23 @@ def read_transformer(folder: str | Path, **settings: Any) -> Transformer:
         >>> read_transformer(directory, context=64).context
         64
     """
-    return Transformer(**(read_settings(Path(folder)) | settings))
+    stored = read_settings(Path(folder))
+    if "context" in settings:
+        stored = shorten_context(stored, settings["context"])
+    return Transformer(**(stored | settings))
+
+
+def shorten_context(settings: dict[str, Any], context: int) -> dict[str, Any]:
+    """Adapts a config's settings to sequences that use only its first positions.
+
+    Example:
+        >>> shorten_context({"context": 1024}, 64)
+        {'context': 64, 'max_positions': 1024}
+    """
+    # Only learned positions give a config a `context`.
+    if "context" not in settings or context >= settings["context"]:
+        return settings
+    return settings | {"context": context, "max_positions": settings["context"]}
 
 
 def read_settings(directory: Path) -> dict[str, Any]:
@@ -68,6 +95,11 @@ def read_settings(directory: Path) -> dict[str, Any]:
     Raises:
         ValueError: Under the same conditions as `read_transformer`.
     """
+    return parse_settings(read_config(directory), str(directory / CONFIG))
+
+
+def read_config(directory: Path) -> dict[str, Any]:
+    """Returns the contents of a directory's `config.json`, or raises `ValueError`."""
     path = directory / CONFIG
     try:
         with path.open("rb") as file:
@@ -79,7 +111,7 @@ def read_settings(directory: Path) -> dict[str, Any]:
         raise ValueError(f"cannot read {path}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{path} is corrupt: {error}") from error
-    return parse_settings(config, str(path))
+    return config
 
 
 def parse_settings(config: Config, file_name: str = CONFIG) -> dict[str, Any]:
@@ -99,14 +131,19 @@ def parse_settings(config: Config, file_name: str = CONFIG) -> dict[str, Any]:
     """
     model_type = config.get("model_type")
     if not isinstance(model_type, str) or model_type not in FIXED_OPTIONS:
-        raise _unsupported_error(f"`model_type = {model_type}`", FIXED_OPTIONS)
+        raise unsupported_error(f"`model_type = {model_type}`", FIXED_OPTIONS)
     for option, allowed in FIXED_OPTIONS[model_type].items():
         if option in config and config[option] not in allowed:
-            raise _unsupported_error(
+            raise unsupported_error(
                 f"`{option} = {config[option]}` of {model_type}", allowed
             )
+    for option, allowed in COMMON_OPTIONS.items():
+        if option in config and config[option] not in allowed:
+            raise ValueError(
+                f"`{option}` in {file_name} is not supported: use a model without it"
+            )
     try:
-        return _parse_gpt2(config) if model_type == "gpt2" else _parse_llama(config)
+        return parse_gpt2(config) if model_type == "gpt2" else parse_llama(config)
     except KeyError as error:
         raise ValueError(f"{file_name} is missing the key {error}") from error
     except (TypeError, AttributeError, ArithmeticError) as error:
@@ -115,88 +152,27 @@ def parse_settings(config: Config, file_name: str = CONFIG) -> dict[str, Any]:
         ) from error
 
 
-def _unsupported_error(subject: str, allowed: Iterable[object]) -> ValueError:
-    expected = join_words(str(choice) for choice in allowed)
-    return ValueError(f"{subject} is not supported: expected {expected}")
+def restate_format_1(config: Config) -> dict[str, Any]:
+    """Returns a config that describes the model which format 1 took `config` for.
 
+    The weights of such a run belong to that model, even where it is the wrong one.
 
-def _parse_llama(config: Config) -> dict[str, Any]:
-    """Converts a Llama, Mistral or Qwen config."""
-    model_type = config["model_type"]
-    width = config["hidden_size"]
-    num_heads = config["num_attention_heads"]
-    bias = "qkv" if model_type == "qwen2" else "none"
-    if model_type == "llama":
-        has_bias = bool(config.get("attention_bias"))
-        if has_bias != bool(config.get("mlp_bias")):
-            raise ValueError("`attention_bias` and `mlp_bias` of llama must be equal")
-        bias = "all" if has_bias else "none"
-    # Qwen3 defaults to a fixed head size instead of `width / heads`.
-    head_dim = config.get("head_dim", 128 if model_type == "qwen3" else None)
-    # Sizes that equal `Transformer`'s derived defaults are normalized to None.
-    if head_dim is not None and head_dim * num_heads == width:
-        head_dim = None
-    num_kv_heads = config.get("num_key_value_heads")
-    # Newer versions of `transformers` merge both RoPE options into `rope_parameters`.
-    rope = config.get("rope_parameters") or {
-        "rope_theta": config.get("rope_theta", 1e4),
-        **(config.get("rope_scaling") or {}),
-    }
-    return {
-        "layers": config["num_hidden_layers"],
-        "width": width,
-        "heads": num_heads,
-        "kv_heads": None if num_kv_heads == num_heads else num_kv_heads,
-        "head_dim": head_dim,
-        "expansion": config["intermediate_size"] / width,
-        "vocabulary": config["vocab_size"],
-        "tied": config.get("tie_word_embeddings", False),
-        "bias": bias,
-        "qk_norm": model_type == "qwen3",
-        "norm_eps": config.get("rms_norm_eps", 1e-6),
-        "window": config.get("sliding_window") if model_type == "mistral" else None,
-        "rope_theta": float(rope.get("rope_theta", 1e4)),
-        "rope_scaling": _parse_rope_scaling(rope),
-    }
-
-
-def _parse_rope_scaling(rope: Config) -> LinearScaling | Llama3Scaling | None:
-    """Converts RoPE parameters to a scaling method, or None for unscaled RoPE."""
-    method = rope.get("rope_type", rope.get("type", "default"))
-    rotary_fraction = rope.get("partial_rotary_factor", 1.0)
-    if rotary_fraction != 1.0:
-        raise _unsupported_error(f"`partial_rotary_factor = {rotary_fraction}`", [1])
-    if method == "default":
-        return None
-    if method == "linear":
-        return LinearScaling(factor=float(rope["factor"]))
-    if method == "llama3":
-        return Llama3Scaling(
-            factor=float(rope["factor"]),
-            low=float(rope["low_freq_factor"]),
-            high=float(rope["high_freq_factor"]),
-            context=rope["original_max_position_embeddings"],
-        )
-    raise _unsupported_error(f"`rope_type = {method}`", ["linear", "llama3"])
-
-
-def _parse_gpt2(config: Config) -> dict[str, Any]:
-    width = config["n_embd"]
-    return {
-        "layers": config["n_layer"],
-        "width": width,
-        "heads": config["n_head"],
-        # Unlike RoPE, a learned position embedding fixes the context length.
-        "context": config["n_positions"],
-        "expansion": (config.get("n_inner") or 4 * width) / width,
-        "vocabulary": config["vocab_size"],
-        "positions": "learned",
-        "norm": "layernorm",
-        "mlp": "gelu",
-        "tied": config.get("tie_word_embeddings", True),
-        "bias": "all",
-        "norm_eps": config.get("layer_norm_epsilon", 1e-5),
-    }
+    Example:
+        >>> restate_format_1({"model_type": "mistral", "num_key_value_heads": 2})
+        {'model_type': 'mistral', 'num_key_value_heads': 2, 'sliding_window': None}
+    """
+    ignored = {*COMMON_OPTIONS, "layer_types", "partial_rotary_factor"}
+    ignored.add("original_max_position_embeddings")
+    if config.get("rope_parameters"):
+        ignored |= {"rope_scaling", "rope_theta"}
+    if config.get("model_type") == "gpt2":
+        ignored |= GPT2_ALIASES.keys()
+    restated = {key: value for key, value in config.items() if key not in ignored}
+    if config.get("model_type") in tuple(DEFAULT_KV_HEADS):
+        restated.setdefault("num_key_value_heads", config.get("num_attention_heads"))
+    if config.get("model_type") == "mistral":
+        restated.setdefault("sliding_window", None)
+    return restated
 
 
 def build_config(model: Transformer) -> dict[str, Any]:
@@ -245,12 +221,19 @@ def find_differences(
             yield name, first_values[name], second_values[name]
 
 
+def count_positions(model: Transformer) -> int | None:
+    """Returns the number of learned positions, or None for a model without any."""
+    is_learned = model.positions == "learned"
+    return (model.max_positions or model.context) if is_learned else None
+
+
 def _resolve_sizes(model: Transformer) -> dict[str, Any]:
     """Returns all settings by name, with unset and relative sizes made absolute."""
     return vars(model) | {
         "kv_heads": model.kv_heads or model.heads,
         "head_dim": model.head_dim or model.width // model.heads,
         "expansion": round(model.width * model.expansion),
+        "max_positions": count_positions(model),
     }
 
 
@@ -260,8 +243,9 @@ def _build_llama_config(model: Transformer) -> dict[str, Any]:
         variant = "Qwen3"
     elif model.bias == "qkv":
         variant = "Qwen2"
-    else:
-        variant = "Mistral" if model.window else "Llama"
+    else:  # Llama's heads must divide its width, whatever `head_dim` is.
+        is_uneven = model.width % model.heads and model.bias == "none"
+        variant = "Mistral" if model.window or is_uneven else "Llama"
     rope: dict[str, Any] = {"rope_theta": model.rope_theta, "rope_type": "default"}
     match model.rope_scaling:
         case LinearScaling(factor=factor):
@@ -290,12 +274,18 @@ def _build_llama_config(model: Transformer) -> dict[str, Any]:
         "rms_norm_eps": model.norm_eps,
         "tie_word_embeddings": model.tied,
         "rope_parameters": rope,
+        # `transformers` 4 and other readers know only these.
+        "rope_theta": model.rope_theta,
+        "rope_scaling": rope if model.rope_scaling else None,
     }
     if variant == "Llama":
         has_bias = model.bias == "all"
         config |= {"attention_bias": has_bias, "mlp_bias": has_bias}
     if variant == "Mistral":
         config["sliding_window"] = model.window
+    elif model.window and variant != "Llama":
+        config["sliding_window"] = model.window
+        config |= {"use_sliding_window": True, "max_window_layers": 0}
     return config
 
 
@@ -308,7 +298,7 @@ def _build_gpt2_config(model: Transformer) -> dict[str, Any]:
         "n_inner": max(1, round(model.width * model.expansion)),
         "n_layer": model.layers,
         "n_head": model.heads,
-        "n_positions": model.context,
+        "n_positions": count_positions(model),
         "activation_function": "gelu_new",
         "layer_norm_epsilon": model.norm_eps,
         "tie_word_embeddings": model.tied,

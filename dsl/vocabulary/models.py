@@ -168,6 +168,9 @@ class Transformer(Term):
         "RoPE scaling for context extension", default=None, family="rope_scaling"
     )
     dropout: float = _dropout_arg("the embeddings and each residual branch")
+    max_positions: int | None = arg(
+        "number of learned positions; defaults to `context`", default=None, minimum=1
+    )
 
 
 @record

@@ -5,6 +5,8 @@ is meant to be fast enough for editors and hooks, so it must not import JAX itse
 exit code is 0 for no errors, 1 for an invalid scheme and 2 for an unreadable file.
 """
 
+from pathlib import Path
+
 import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
@@ -40,6 +42,7 @@ def check(
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     with freeze_imports():
+        from diamond.dsl.check.pretrained_files import check_pretrained_files
         from diamond.dsl.diagnostics.render import to_json
         from diamond.dsl.load import load_source
         from diamond.dsl.syntax.source_file import read_source
@@ -55,6 +58,8 @@ def check(
             results.append((error.diagnostics, error.source))
         else:
             violations = find_policy_violations(scheme, source_map, policy)
+            missing = check_pretrained_files(scheme, Path(file).parent)
+            warnings += tuple(map(source_map.locate, missing))
             results.append((warnings + violations, file_source))
     exit_code = max(get_exit_code(diagnostics) for diagnostics, _ in results)
     # JSON is the command's result and goes to stdout. Text diagnostics go to stderr.

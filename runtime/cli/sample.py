@@ -41,9 +41,9 @@ def sample(
 ) -> None:
     """Generate text with a trained transformer.
 
-    The run must have been trained on `data text`. The prompt and its continuation are
-    streamed to stdout. If the data has a `separator`, generation stops at the end of
-    the document.
+    The run must have been trained on `data text`, or have started from a pretrained
+    model with a tokenizer. The prompt and its continuation are streamed to stdout.
+    Generation stops at the data's `separator` or that model's end token.
     """
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.inference.sample import sample_text

@@ -118,7 +118,8 @@ def open_text(
         log: Receives progress messages during tokenization.
 
     Raises:
-        DataError: If no file matches, a file is no text, or the corpus is too short.
+        DataError: If no file matches, a file is no text or contains the separator, or
+            the corpus is too short.
 
     Example:
         >>> data = open_text(Text(batch=2), Path("."), seed=0, context=16)
@@ -127,6 +128,7 @@ def open_text(
         ((2, 16), True)
     """
     checksums, marker = {}, {}
+    paths: list[Path] = []
     if config.files is None:
         texts = [read_standard_library()]
     else:
@@ -142,6 +144,9 @@ def open_text(
             for path, text in zip(paths, texts, strict=True)
         }
     corpus = _encode(texts, config, root, log)
+    if corpus.first_split is not None and not config.split_files:
+        name = paths[corpus.first_split] if paths else "the default corpus"
+        _reject_inner_separator(f"`{config.separator}` occurs inside {name}", log)
     unit = "bytes" if config.tokenizer is None else "tokens"
     train_text, held_out_text = _split_text(
         corpus.tokens, context, config.held_out, unit
@@ -163,12 +168,26 @@ def open_text(
     )
 
 
+def _reject_inner_separator(fact: str, log: LogFn) -> None:
+    """The model sees only tokens, so it cannot tell such a one from a file's end."""
+    if format_1.is_active():
+        format_1.warn(log, f"attention is cut where the separator {fact}")
+        return
+    raise DataError(
+        f"the separator {fact}, and would hide the text before it from the text after "
+        "it, such as a question from its answer: set `separator` to a token that the "
+        "files do not contain, or remove it; if it divides a file into unrelated "
+        "documents, set `split_files = true`"
+    )
+
+
 class _Corpus(NamedTuple):
     tokens: Tokens
     vocab_size: int
     separator: int | None
     digest: str
     preprocessing: dict[str, str | int | None]
+    first_split: int | None = None
 
 
 def _encode(texts: Sequence[Bytes], config: Text, root: Path, log: LogFn) -> _Corpus:
@@ -184,12 +203,12 @@ def _encode(texts: Sequence[Bytes], config: Text, root: Path, log: LogFn) -> _Co
     # Imported lazily, because `tokenizers` is an optional dependency.
     from diamond.runtime.data.tokens import encode_documents
 
-    tokens, vocab_size, separator, tokenizer_json = encode_documents(
+    tokens, vocab_size, separator, tokenizer_json, split = encode_documents(
         texts, config.tokenizer, config.separator, root, log
     )
     digest.update(tokens.data)
     saved: dict[str, Any] = {"tokenizer": tokenizer_json, "separator": separator}
-    return _Corpus(tokens, vocab_size, separator, digest.hexdigest(), saved)
+    return _Corpus(tokens, vocab_size, separator, digest.hexdigest(), saved, split)
 
 
 def _split_text(

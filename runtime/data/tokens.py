@@ -8,6 +8,7 @@ to encode the remaining parts.
 
 import contextlib
 import io
+import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -29,6 +30,7 @@ from diamond.runtime.failures import DataError, as_data_error
 
 PART_BYTES = 32 * 2**20  # bytes of text per cache file
 PIECE_BYTES = 2**16  # bytes per string that the tokenizer is given
+MAX_BLANK_TOKENS = 64  # Longer pieces count as text without being decoded.
 
 Bytes = NDArray[np.uint8]
 TokenIds = NDArray[np.unsignedinteger]
@@ -42,12 +44,14 @@ class EncodedCorpus(NamedTuple):
         vocab_size: Vocabulary size, including added tokens.
         separator: ID of the token that follows each document, or None.
         tokenizer_json: Contents of `tokenizer.json`, to be saved for inference.
+        first_split: Index of the first document with a separator amid its text.
     """
 
     tokens: TokenIds
     vocab_size: int
     separator: int | None
     tokenizer_json: str
+    first_split: int | None
 
 
 def encode_documents(
@@ -93,7 +97,8 @@ def encode_documents(
     vocab_size = tokenizer.get_vocab_size(with_added_tokens=True)
     dtype = np.uint16 if vocab_size <= 2**16 else np.uint32
     cache_dir = root / CACHE_DIR
-    parts = []
+    parts: list[TokenIds] = []
+    first_split = None
     hint = "it is needed to cache tokenized text"
     is_locked = False
     with (
@@ -101,7 +106,8 @@ def encode_documents(
         contextlib.ExitStack() as stack,
     ):
         make_cache_dir(root)
-        for document in documents:
+        for index, document in enumerate(documents):
+            start = len(parts)
             for text in _split_into_parts(document):
                 key = make_cache_key(settings + b"\0" + text)
                 cache_file = cache_dir / f"{key}.npy"
@@ -111,9 +117,33 @@ def encode_documents(
                     stack.enter_context(files.lock_directory(cache_dir))
                     is_locked = True
                 parts.append(_encode_cached(tokenizer, text, dtype, cache_file, log))
+            if first_split is None and _is_split(
+                parts[start:], separator_id, tokenizer
+            ):
+                first_split = index
             parts.append(np.array([] if separator is None else [separator_id], dtype))
     tokens = np.concatenate(parts)
-    return EncodedCorpus(tokens, vocab_size, separator_id, tokenizer_json.decode())
+    return EncodedCorpus(
+        tokens, vocab_size, separator_id, tokenizer_json.decode(), first_split
+    )
+
+
+def _is_split(
+    parts: Sequence[TokenIds], separator: int | None, tokenizer: Tokenizer
+) -> bool:
+    """Returns whether a document has text on both sides of a separator."""
+    if separator is None or not any(separator in part for part in parts):
+        return False
+    tokens = np.concatenate(parts)
+    bounds = np.concatenate([[-1], np.flatnonzero(tokens == separator), [len(tokens)]])
+    pieces = (tokens[start + 1 : stop] for start, stop in itertools.pairwise(bounds))
+    texts = (
+        piece
+        for piece in pieces
+        if len(piece) > MAX_BLANK_TOKENS
+        or tokenizer.decode(piece.tolist(), skip_special_tokens=False).strip()
+    )
+    return len(list(itertools.islice(texts, 2))) == 2
 
 
 def _encode_cached(

@@ -6,9 +6,7 @@ directory is needed, not the training data or the original devices.
 """
 
 import json
-from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
 
 import ml_dtypes
 import numpy as np
@@ -16,36 +14,35 @@ import numpy as np
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.runtime.data import format_1
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
+from diamond.runtime.inference import export_target
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
-from diamond.runtime.outputs import check_replaceable
 from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.weights.hugging_face import (
-    ADAPTER_CONFIG,
-    ADAPTER_FILE,
-    METADATA,
+    format_json,
     parse_json_without_code,
     write_adapter,
     write_hugging_face,
 )
 from diamond.runtime.weights.pretrained_files import (
     GENERATION_CONFIG,
+    GENERIC_TOKENIZER,
+    ORIGIN_KEY,
     TOKENIZER_CONFIG,
     decode_files,
+    find_end_tokens,
 )
-from diamond.runtime.weights.safetensors import (
-    SINGLE_FILE,
-    SUFFIX,
-    Tensors,
-    read_metadata,
-    write_tensors,
-)
+from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
 from diamond.runtime.weights.start import TOKENIZER
 
 DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
-# Settings of a base model's `config.json` that an export may change.
-UPDATED_SETTINGS = ("architectures", "dtype", "torch_dtype", "max_position_embeddings")
+# A name with one of these endings asks for a format, and any other names a directory.
+FILE_ENDINGS = (
+    *(SUFFIX, ".safetensor", ".pt", ".pth", ".bin", ".ckpt", ".gguf", ".onnx", ".h5"),
+    *(".keras", ".msgpack", ".npy", ".npz", ".pkl", ".json", ".zip", ".tar", ".gz"),
+)
 
 
 def export_weights(
@@ -58,8 +55,8 @@ def export_weights(
 
     Args:
         run_dir: Run directory.
-        to: A `.safetensors` file, or a path without a suffix for a Hugging Face
-            directory. Only the files of an earlier export are replaced.
+        to: A `.safetensors` file, or a Hugging Face directory. Only the files of an
+            earlier export are replaced or deleted.
         adapter: Whether to export only the LoRA adapters. By default, they are merged
             into the base weights.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. None keeps the stored dtype.
@@ -78,15 +75,13 @@ def export_weights(
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
     run = read_run(run_dir)
     scheme, tensors = run.scheme, run.tensors
-    is_file = to.suffix == SUFFIX
-    if to.suffix and not is_file:
+    try:
+        is_file = to.suffix.lower() in FILE_ENDINGS and not to.is_dir()
+        export_target.check_spares_base(run, to)
+    except (OSError, RuntimeError) as error:  # The latter is a loop of links.
+        raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
+    if is_file and to.suffix != SUFFIX:
         raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")
-    # Adapters have file names of their own, and may join the base model's directory.
-    if (is_file or not adapter) and _is_pretrained(run, to):
-        raise SetupError(
-            f"{to} has the weights that `{scheme.name}` started from: choose another "
-            "name"
-        )
     lora = scheme.train.adapt
     if lora is None and adapter:
         raise SetupError(
@@ -100,10 +95,10 @@ def export_weights(
         tensors = {name: x for name, x in tensors.items() if is_adapter_param(name)}
     try:
         if is_file:
-            check_replaceable(to, "export", _is_own_file)
+            export_target.check_file(to)
             write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
         elif adapter and isinstance(scheme.model, Transformer):
-            _check_directory(to, ADAPTER_FILE, ADAPTER_CONFIG, (), _is_own_adapter)
+            export_target.check_adapter_directory(run, to)
             write_adapter(scheme, tensors, to)
         else:
             _write_model_directory(run, tensors, to)
@@ -123,65 +118,11 @@ def _write_model_directory(run: TrainedRun, tensors: Tensors, directory: Path) -
             f"directory: write a {SUFFIX} file"
         )
     files = _collect_config_files(run)
+    stale = export_target.find_stale_files(run, directory, files)
     base_json = files.pop(CONFIG, None)
-
-    def is_own_config(config: dict[str, Any]) -> bool:
-        if base_json is None:  # Unlike `transformers`, an export writes no version.
-            return "bos_token_id" in config and "transformers_version" not in config
-        # The base model has the same settings, and may lie where the run cannot tell.
-        if directory.resolve().name == Path(run.scheme.train.pretrained or "").name:
-            return False
-        ignored = dict.fromkeys(UPDATED_SETTINGS)
-        return config | ignored == parse_json_without_code(base_json) | ignored
-
-    changed = [name for name in files if not _has_bytes(directory / name, files[name])]
-    _check_directory(directory, SINGLE_FILE, CONFIG, changed, is_own_config)
-    write_hugging_face(model, tensors, directory, base_json)
-    for name, contents in files.items():
-        (directory / name).write_bytes(contents)
-
-
-def _is_pretrained(run: TrainedRun, path: Path) -> bool:
-    """Returns whether `path` is the run's `train.pretrained`."""
-    name = run.scheme.train.pretrained
-    if name is None:
-        return False
-    # The name is relative to the scheme, which is usually in one of these directories.
-    roots = (Path(), *run.directory.resolve().parents)
-    targets = path.resolve(), (path / SINGLE_FILE).resolve()
-    return any((root / name).resolve() in targets for root in roots)
-
-
-def _has_bytes(path: Path, contents: bytes) -> bool:
-    return path.is_file() and path.read_bytes() == contents
-
-
-def _is_own_file(path: Path) -> bool:
-    return read_metadata(path).keys() == {"scheme", "step"}
-
-
-def _is_own_adapter(config: dict[str, Any]) -> bool:
-    # `peft` writes all of its settings, and an export only those that it needs.
-    return "lora_alpha" in config and "lora_dropout" not in config
-
-
-def _check_directory(
-    directory: Path,
-    weights: str,
-    config: str,
-    others: Iterable[str],
-    is_own_config: Callable[[dict[str, Any]], bool],
-) -> None:
-    """Raises if one of the named files exists, unless `weights` is an export's."""
-
-    def is_export(_: Path) -> bool:
-        metadata = read_metadata(directory / weights)
-        if metadata == {"format": "pt"}:  # as `transformers` and earlier releases write
-            return is_own_config(json.loads((directory / config).read_bytes()))
-        return metadata == METADATA
-
-    for name in (weights, config, *others):
-        check_replaceable(directory / name, "export", is_export)
+    write_hugging_face(model, tensors, directory, base_json, files)
+    for path in stale:
+        path.unlink(missing_ok=True)
 
 
 def _cast_tensors(tensors: Tensors, dtype: str) -> Tensors:
@@ -205,7 +146,7 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
     files = {}
     pretrained_files = decode_files(preprocessing.get("pretrained", {}))
     if isinstance(data, Text) and tokenizer is not None:
-        settings = {"tokenizer_class": "PreTrainedTokenizerFast"}
+        settings = dict(GENERIC_TOKENIZER)
         if data.separator is not None:
             settings["eos_token"] = data.separator
         files[TOKENIZER] = preprocessing["tokenizer"].encode()
@@ -215,9 +156,43 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
             files[GENERATION_CONFIG] = text.encode()
     # The files of a pretrained base model take precedence over the generated ones.
     files |= pretrained_files
+    # A run of format 1 keeps the end tokens that its release exported.
+    is_format_1 = format_1.MARKER.items() <= preprocessing.items()
+    if pretrained_files and ORIGIN_KEY in preprocessing and not is_format_1:
+        files |= _add_end_token(pretrained_files, preprocessing.get("separator"))
+        files |= _name_special_tokens(files)
     if TOKENIZER_CONFIG in files:
         # Do not pass on settings that would make `transformers` load remote code.
         settings = parse_json_without_code(files[TOKENIZER_CONFIG])
         text = json.dumps(settings, indent=2, ensure_ascii=False) + "\n"
         files[TOKENIZER_CONFIG] = text.encode()
     return files
+
+
+def _add_end_token(files: dict[str, bytes], separator: int | None) -> dict[str, bytes]:
+    """Returns a generation config that also stops where the training texts ended."""
+    end_tokens = find_end_tokens(files)
+    if separator is None or separator in end_tokens:
+        return {}
+    if GENERATION_CONFIG in files:
+        settings = parse_json_without_code(files[GENERATION_CONFIG])
+    else:  # Once this file exists, `transformers` no longer looks in the other.
+        config = parse_json_without_code(files.get(CONFIG, b"{}"))
+        settings = {
+            k: config[k] for k in ("bos_token_id", "pad_token_id") if k in config
+        }
+    settings["eos_token_id"] = [*end_tokens, separator]
+    return {GENERATION_CONFIG: format_json(settings)}
+
+
+def _name_special_tokens(files: dict[str, bytes]) -> dict[str, bytes]:
+    """Gives a generic tokenizer the tokens that the base's own class would supply."""
+    settings = parse_json_without_code(files.get(TOKENIZER_CONFIG, b"{}"))
+    if TOKENIZER not in files or not GENERIC_TOKENIZER.items() <= settings.items():
+        return {}
+    config = parse_json_without_code(files.get(CONFIG, b"{}"))
+    for token in parse_json_without_code(files[TOKENIZER]).get("added_tokens", []):
+        for key in ("bos_token", "eos_token"):
+            if token["id"] == config.get(f"{key}_id"):
+                settings.setdefault(key, token["content"])
+    return {TOKENIZER_CONFIG: format_json(settings)}

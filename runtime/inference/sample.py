@@ -20,12 +20,15 @@ from diamond.compiler.parallelism.layers.precision import fp32_einsum
 from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.compiler.step.task import Params
 from diamond.dsl.vocabulary.data import Text
+from diamond.dsl.vocabulary.hugging_face import count_positions
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.text import BYTE_VOCAB_SIZE
-from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.inference.trained_run import build_model, read_run
+from diamond.runtime.failures import InvalidSchemeError, as_data_error
+from diamond.runtime.inference.trained_run import TrainedRun, build_model, read_run
 from diamond.runtime.models.functional import FunctionalModule
+from diamond.runtime.weights.pretrained_files import decode_files, find_end_tokens
+from diamond.runtime.weights.start import TOKENIZER
 
 # A tokenizer decodes a partial UTF-8 sequence to this character.
 INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
@@ -96,7 +99,7 @@ def sample_text(
 ) -> Iterator[str]:
     """Yields the prompt, followed by pieces of generated text as they are sampled.
 
-    Generation stops early at the document separator, if the training data has one.
+    Generation stops early at the data's separator or a pretrained model's end token.
 
     Args:
         run_dir: Run directory.
@@ -106,20 +109,19 @@ def sample_text(
         seed: Random seed for sampling.
 
     Raises:
-        InvalidSchemeError: If the run is not a transformer trained on text, or the
+        InvalidSchemeError: If the run is not a transformer that reads text, or the
             sequence exceeds its learned position embeddings.
     """
     run = read_run(run_dir)
-    config, data = run.scheme.model, run.scheme.data
-    if not isinstance(config, Transformer) or not isinstance(data, Text):
+    config = run.scheme.model
+    if not isinstance(config, Transformer):
         raise InvalidSchemeError(
             f"`{run.scheme.name}` is not a `transformer` trained on `text`"
         )
-    tokenizer: _ByteTokenizer | _SubwordTokenizer = _ByteTokenizer()
-    if data.tokenizer is not None:
-        with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
-            definition = run.read_preprocessing()["tokenizer"]
-            tokenizer = _SubwordTokenizer(definition, data.separator)
+    try:
+        tokenizer, end_tokens = _read_tokenizer(run)
+    except ValueError as error:
+        raise InvalidSchemeError(f"`{run.scheme.name}`: {error}") from error
     model, params = build_model(run)
     prompt_ids = tokenizer.encode(prompt)
     tokens = sample_tokens(
@@ -138,7 +140,34 @@ def sample_text(
     except ValueError as error:
         raise InvalidSchemeError(str(error)) from error
     yield prompt
-    yield from tokenizer.decode(prompt_ids, itertools.chain(first_tokens, tokens))
+    tokens = itertools.chain(first_tokens, tokens)
+    tokens = itertools.takewhile(lambda token: token not in end_tokens, tokens)
+    yield from tokenizer.decode(prompt_ids, tokens)
+
+
+def _read_tokenizer(
+    run: TrainedRun,
+) -> "tuple[_ByteTokenizer | _SubwordTokenizer, list[int]]":
+    """Returns the tokenizer of the data or else of the base, and the end tokens."""
+    data = run.scheme.data
+    has_tokenizer = isinstance(data, Text) and data.tokenizer is not None
+    inputs = run.read_preprocessing() if has_tokenizer or run.has_preprocessing else {}
+    files = decode_files(inputs.get("pretrained", {}))
+    end_tokens = find_end_tokens(files)
+    if isinstance(data, Text) and not has_tokenizer:
+        return _ByteTokenizer(), end_tokens
+    if not has_tokenizer and TOKENIZER not in files:
+        raise ValueError(
+            "it is not a `transformer` trained on `text`, and did not start from a "
+            f"directory with a `{TOKENIZER}`"
+        )
+    definition = inputs["tokenizer"] if has_tokenizer else files[TOKENIZER].decode()
+    separator = data.separator if isinstance(data, Text) else None
+    with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
+        tokenizer = _SubwordTokenizer(definition, separator)
+    if tokenizer.separator_id is not None:
+        end_tokens.append(tokenizer.separator_id)
+    return tokenizer, end_tokens
 
 
 class _ByteTokenizer:
@@ -160,29 +189,29 @@ class _SubwordTokenizer:
     def __init__(self, definition: str, separator: str | None) -> None:
         from tokenizers import Tokenizer
 
-        self._tokenizer: Any = Tokenizer.from_str(definition)
+        # `tokenizers` raises plain `Exception`.
+        with as_data_error("the run's tokenizer is not valid", (Exception,)):
+            self._tokenizer: Any = Tokenizer.from_str(definition)
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         self.vocab_size: int = self._tokenizer.get_vocab_size()
-        self._separator_id = None
+        self.separator_id = None
         if separator is not None:
-            self._separator_id = self._tokenizer.token_to_id(separator)
+            self.separator_id = self._tokenizer.token_to_id(separator)
 
     def encode(self, text: str) -> list[int]:
         # Match training, which adds no special tokens. An empty prompt becomes the
         # separator, which precedes the start of a document there.
         ids: list[int] = self._tokenizer.encode(text, add_special_tokens=False).ids
-        if not ids and self._separator_id is not None:
-            return [self._separator_id]
+        if not ids and self.separator_id is not None:
+            return [self.separator_id]
         return ids
 
     def decode(self, prompt_ids: list[int], tokens: Iterable[int]) -> Iterator[str]:
-        """Yields the text that each token adds, up to the first separator."""
+        """Yields the text that each token adds."""
         ids = list(prompt_ids)
         emitted = text = self._decode(ids)
         for token in tokens:
-            if token == self._separator_id:
-                break
             # A token's text depends on its context, so decode the full sequence again.
             ids.append(token)
             text = self._decode(ids)
@@ -226,9 +255,10 @@ def sample_tokens(
     length = len(prompt) + num_tokens
     if not prompt:
         raise ValueError("a prompt needs at least one token")
-    if config.positions == "learned" and length > config.context:
+    num_positions = count_positions(config)
+    if num_positions is not None and length > num_positions:
         raise ValueError(
-            f"the model supports {config.context} positions, but the prompt and "
+            f"the model supports {num_positions} positions, but the prompt and "
             f"generated text have {length} tokens"
         )
 

@@ -150,7 +150,7 @@ class EmbedAndHead(nnx.Module):
         )
         # Learned position embeddings. The name `places` is fixed by checkpoints.
         is_learned = config.positions == "learned"
-        shape = (config.context, width)
+        shape = (config.max_positions or config.context, width)
         self.places = (
             make_normal_param(shape, 0.1, ("context", "embed")) if is_learned else None
         )

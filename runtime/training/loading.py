@@ -6,7 +6,7 @@ from pathlib import Path
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.data import Dataset, format_1
+from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
 from diamond.runtime.data.sites import SiteDataset
@@ -25,30 +25,28 @@ from diamond.runtime.training.run_directory import RunDirectory
 from diamond.runtime.weights.start import start_from_weights
 
 
+def began_in_format_1(run_dir: Path | None, peers: Peers) -> bool:
+    """Returns whether the run keeps the readings of `data/format_1.py`."""
+    return run_dir is not None and peers.run_on_first(
+        RunDirectory(run_dir).began_in_format_1
+    )
+
+
 def load_data(
-    scheme: Scheme,
-    root: Path,
-    data: Dataset | None,
-    peers: Peers,
-    note: LogFn,
-    run_dir: Path | None,
+    scheme: Scheme, root: Path, data: Dataset | None, peers: Peers, note: LogFn
 ) -> tuple[Dataset, Template]:
     """Opens the scheme's data unless `data` overrides it, on all processes together."""
     if scheme.data is None and data is None:
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
-    is_format_1 = run_dir is not None and peers.run_on_first(
-        RunDirectory(run_dir).began_in_format_1
-    )
-    with format_1.activate(is_format_1):
-        # This may fail on a single host, e.g. on a missing file.
-        with fail_together(peers), wrap_value_errors():
-            if data is None:
-                gather = functools.partial(gather_results, peers)
-                data = open_scheme_data(
-                    scheme, root, peers.rank, peers.num_processes, note, gather
-                )
-        data = gather_site_metadata(data, peers.all_gather)
-        return flatten_dataset(data, scheme.train.precision, note)
+    # This may fail on a single host, e.g. on a missing file.
+    with fail_together(peers), wrap_value_errors():
+        if data is None:
+            gather = functools.partial(gather_results, peers)
+            data = open_scheme_data(
+                scheme, root, peers.rank, peers.num_processes, note, gather
+            )
+    data = gather_site_metadata(data, peers.all_gather)
+    return flatten_dataset(data, scheme.train.precision, note)
 
 
 def build_task(

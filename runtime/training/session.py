@@ -37,7 +37,7 @@ from diamond.dsl.vocabulary import Epochs, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices
 from diamond.runtime.checkpoints.identity import describe_settings
-from diamond.runtime.data import Dataset
+from diamond.runtime.data import Dataset, format_1
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.explain import (
     describe_parties,
@@ -63,8 +63,9 @@ from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.muon import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.loading import build_task, load_data
-from diamond.runtime.weights.pretrained_files import encode_files
+from diamond.runtime.training.loading import began_in_format_1, build_task, load_data
+from diamond.runtime.weights.pretrained_files import describe_pretrained
+from diamond.runtime.weights.start import keep_format_1_model
 
 _NO_OVERLAP_MESSAGE = (
     "--overlap has no effect here: it needs `pipelined`, or `local` with a delay, over "
@@ -241,7 +242,10 @@ def open_session(
             "`quorum` has no effect in a single program, where no replica can be late: "
             "it applies under `diamondc launch --engine actors`"
         )
-    data, template = load_data(scheme, root, user_data, peers, note, run_dir)
+    is_format_1 = began_in_format_1(run_dir, peers)
+    with format_1.activate(is_format_1):
+        scheme = keep_format_1_model(scheme, root, note)
+        data, template = load_data(scheme, root, user_data, peers, note)
     counts_epochs = isinstance(scheme.train.steps, Epochs)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)
@@ -269,7 +273,7 @@ def open_session(
         has_twins = False
         prepare_devices()
 
-    with wrap_value_errors():
+    with wrap_value_errors(), format_1.activate(is_format_1):
         user_parts = user_parts.with_plugins(scheme)
         task = build_task(scheme, root, data, template, user_parts)
         inputs = dict(data.fingerprint.preprocessing)
@@ -277,8 +281,7 @@ def open_session(
             inputs[CALL] = describe_call(
                 user_parts.loss, template, data.example_shapes()
             )
-        if pretrained := encode_files(scheme, root, inputs.get("tokenizer")):
-            inputs["pretrained"] = pretrained
+        inputs |= describe_pretrained(scheme, root, inputs.get("tokenizer"), note)
         description = user_parts.describe(task)
         if description and num_processes > 1:
             check_same_settings(peers, description)

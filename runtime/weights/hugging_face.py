@@ -6,32 +6,44 @@ adapters. `hugging_face_params` says which tensors correspond to each parameter.
 
 import json
 import re
+import zlib
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import jax.numpy as jnp
+import numpy as np
+from numpy.typing import NDArray
+
 from diamond.dsl.vocabulary.hugging_face import (
     CONFIG,
+    SINGLE_FILE,
     build_config,
     find_differences,
     parse_settings,
-    read_settings,
+    read_config,
+    restate_format_1,
+    shorten_context,
 )
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.data import format_1
+from diamond.runtime.files import open_atomic
 from diamond.runtime.models.adapters import ADAPTER_KEY
 from diamond.runtime.untrusted_json import parse_json
-from diamond.runtime.weights.hugging_face_params import map_params
+from diamond.runtime.weights.hugging_face_params import ParamMapping, map_params
 from diamond.runtime.weights.lazy import LazyTensor
-from diamond.runtime.weights.safetensors import SINGLE_FILE, Tensors, write_tensors
+from diamond.runtime.weights.safetensors import Tensors, write_tensors
 
-# Redundant tensors in some checkpoints: causal masks, rotary frequencies, a tied head.
-IGNORED_TENSORS = re.compile(
-    r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq|lm_head\.weight)"
-)
+# Redundant tensors in some checkpoints: causal masks and rotary frequencies.
+IGNORED_TENSORS = re.compile(r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq)")
+HEAD = "lm_head.weight"
+COMPARED_ROWS = 1024  # at a time, which bounds the memory for a large vocabulary
 ADAPTER_FILE, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
 # `transformers` requires the format. The writer tells an export from other weights.
 METADATA = {"format": "pt", "writer": "diamondc export"}
+FILES_KEY = "files"  # in the metadata: the checksums of the export's other files
 
 
 def from_hugging_face(
@@ -45,29 +57,87 @@ def from_hugging_face(
         tensors: Tensors of the checkpoint, by Hugging Face name.
 
     Raises:
-        ValueError: If the architectures differ, or a tensor is missing, unexpected or
-            of the wrong size.
+        ValueError: If the architectures differ, a tensor is missing, unexpected or of
+            the wrong shape or type, or `transformers` would read another model.
     """
+    config = read_config(directory)
+    if format_1.is_active():
+        config = restate_format_1(config)
     hint = ": build the model with `diamond.read_transformer`"
-    _check_settings(model, read_settings(directory), "the weights", hint)
-    if "wte.weight" in tensors:  # a headless GPT-2 omits the prefix
-        tensors = {f"transformer.{name}": array for name, array in tensors.items()}
+    _check_settings(model, config, str(directory / CONFIG), hint)
     mappings = tuple(map_params(model))
+    [embed] = mappings[0].hf_names
+    tensors = _add_prefix(tensors, embed.partition(".")[0])
+    head = tensors.pop(HEAD, None) if model.tied else None
+    if head is not None:  # A tied matrix may be stored under either name, or both.
+        tensors.setdefault(embed, head)
     expected = {name for mapping in mappings for name in mapping.hf_names}
     if missing := expected.difference(tensors):
         raise ValueError(f"the checkpoint has no tensor `{min(missing)}`")
     for name in sorted(tensors):
         if name not in expected and not IGNORED_TENSORS.fullmatch(name):
             raise ValueError(f"the checkpoint has an unknown tensor `{name}`")
+    # A run of format 1 has trained on what it read, and goes on from its checkpoint.
+    if not format_1.is_active():
+        for mapping in mappings:
+            _check_tensors(mapping, tensors)
+        if head is not None and not _are_equal(head, tensors[embed]):
+            raise ValueError(
+                f"`{HEAD}` differs from `{embed}`, although `tie_word_embeddings` is "
+                f"true: set it to false in `{CONFIG}`, as `transformers` then does"
+            )
+        if (directory / ADAPTER_CONFIG).exists():
+            raise ValueError(
+                f"`transformers` would add the adapter of `{ADAPTER_CONFIG}` to these "
+                "weights: merge it into them, or move it out of the directory"
+            )
     return {mapping.name: mapping.from_hf(tensors) for mapping in mappings}
 
 
+def _add_prefix(tensors: Tensors, prefix: str) -> Tensors:
+    """Restores the first part of the names, which a model without a head omits."""
+    renamed: Tensors = {}
+    for name, array in tensors.items():
+        is_inner = re.match(r"(embed_tokens|layers|norm|wte|wpe|h|ln_f)\.", name)
+        full_name = f"{prefix}.{name}" if is_inner else name
+        if full_name in renamed:
+            raise ValueError(f"the checkpoint has `{full_name}` under two names")
+        renamed[full_name] = array
+    return renamed
+
+
+def _check_tensors(mapping: ParamMapping, tensors: Tensors) -> None:
+    for name in mapping.hf_names:
+        array = tensors[name]
+        if array.shape != mapping.hf_shape:
+            raise ValueError(
+                f"`{name}` has shape {list(array.shape)}, but `{CONFIG}` gives it "
+                f"{list(mapping.hf_shape)}"
+            )
+        if not jnp.issubdtype(array.dtype, np.floating):
+            raise ValueError(
+                f"`{name}` has type {array.dtype}: use weights that are not quantized"
+            )
+
+
+def _are_equal(first: NDArray[Any], second: NDArray[Any]) -> bool:
+    if first is second:
+        return True
+    rows = (slice(i, i + COMPARED_ROWS) for i in range(0, len(second), COMPARED_ROWS))
+    return first.shape == second.shape and all(
+        np.array_equal(first[part].astype(float), second[part].astype(float))
+        for part in rows
+    )
+
+
 def _check_settings(
-    model: Transformer, settings: dict[str, Any], source: str, hint: str = ""
+    model: Transformer, config: dict[str, Any], source: str, hint: str = ""
 ) -> None:
-    """Raises `ValueError` if `model` and `source` differ on any setting."""
-    stored = replace(model, **settings)
-    if differences := list(find_differences(model, stored, settings)):
+    """Raises `ValueError` if `model` and the config in `source` differ."""
+    settings = shorten_context(parse_settings(config, source), model.context)
+    stored = replace(model, **{"max_positions": None} | settings)
+    names = [*settings, "max_positions"]
+    if differences := list(find_differences(model, stored, names)):
         name, actual, expected = differences[0]
         raise ValueError(
             f"`{name}` of the model is {actual}, but {expected} in {source}{hint}"
@@ -79,6 +149,7 @@ def write_hugging_face(
     tensors: Tensors,
     directory: Path,
     base_json: bytes | None = None,
+    files: Mapping[str, bytes] | None = None,
 ) -> None:
     """Writes `model.safetensors` and `config.json` for `transformers` to load.
 
@@ -88,6 +159,7 @@ def write_hugging_face(
         directory: Output directory, created if necessary.
         base_json: For a fine-tuned model, the base model's `config.json`, whose other
             settings are preserved.
+        files: Further files to write, such as the tokenizer's, by name.
 
     Raises:
         ValueError: If `transformers` has no matching architecture, or `base_json`
@@ -99,14 +171,7 @@ def write_hugging_face(
         # Without explicit nulls, these would default to the IDs of Llama or GPT-2.
         config |= {"bos_token_id": None, "eos_token_id": None}
     else:
-        base_config = parse_json_without_code(base_json)
-        source = "the original `config.json`"
-        _check_settings(model, parse_settings(base_config, source), source)
-        # The base model may lack a head.
-        config = base_config | {"architectures": config["architectures"]}
-        max_positions = config.get("max_position_embeddings")
-        if isinstance(max_positions, int) and max_positions < model.context:
-            config["max_position_embeddings"] = model.context
+        config = _update_config(model, parse_json_without_code(base_json))
     hf_tensors: Tensors = {}
     for mapping in map_params(model):
         hf_tensors |= mapping.to_hf(tensors[mapping.name])
@@ -114,9 +179,54 @@ def write_hugging_face(
     dtype_keys = config.keys() & {"dtype", "torch_dtype"}
     for key in dtype_keys or ["dtype"]:
         config[key] = str(tensors["embed"].dtype)
+    files = {CONFIG: format_json(config), **(files or {})}
+    _write_files(directory, SINGLE_FILE, hf_tensors, files)
+
+
+def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]:
+    """Returns the base model's config, as it describes the trained `model`."""
+    source = "the original `config.json`"
+    try:
+        _check_settings(model, config, source)
+    except ValueError:
+        config = restate_format_1(config)
+        _check_settings(model, config, source)
+    # The base model may lack a head.
+    kind = config["model_type"]
+    name = "GPT2LMHeadModel" if kind == "gpt2" else f"{kind.capitalize()}ForCausalLM"
+    config = config | {"architectures": [name]}
+    max_positions = config.get("max_position_embeddings")
+    if isinstance(max_positions, int) and max_positions < model.context:
+        config["max_position_embeddings"] = model.context
+        # `llama3` may have taken the original context from that key.
+        if parse_settings(config).get("rope_scaling") != model.rope_scaling:
+            key = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
+            original = {"original_max_position_embeddings": max_positions}
+            config[key] = config[key] | original
+    return config
+
+
+def _write_files(
+    directory: Path, weights: str, tensors: Tensors, files: Mapping[str, bytes]
+) -> None:
+    """Writes the weights and other files, replacing links instead of following them."""
+    checksums = {name: zlib.crc32(contents) for name, contents in files.items()}
     directory.mkdir(parents=True, exist_ok=True)
-    write_tensors(directory / SINGLE_FILE, hf_tensors, METADATA)
-    (directory / CONFIG).write_text(json.dumps(config, indent=2) + "\n")
+    # The weights come first, because they mark the directory as an export.
+    metadata = METADATA | {FILES_KEY: json.dumps(checksums)}
+    write_tensors(directory / weights, tensors, metadata)
+    for name, contents in files.items():
+        path = directory / name
+        if path.parent != directory and path.parent.is_symlink():
+            path.parent.unlink()
+        path.parent.mkdir(exist_ok=True)
+        with open_atomic(path) as file:
+            file.write(contents)
+
+
+def format_json(settings: Mapping[str, Any]) -> bytes:
+    """Returns the contents of a JSON config file."""
+    return (json.dumps(settings, indent=2) + "\n").encode()
 
 
 def parse_json_without_code(data: bytes) -> dict[str, Any]:
@@ -176,7 +286,5 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path) -> None:
         "fan_in_fan_out": model.positions == "learned",
         "inference_mode": True,
     }
-    directory.mkdir(parents=True, exist_ok=True)
-    write_tensors(directory / ADAPTER_FILE, hf_tensors, METADATA)
-    text = json.dumps(config, indent=2) + "\n"
-    (directory / ADAPTER_CONFIG).write_text(text)
+    files = {ADAPTER_CONFIG: format_json(config)}
+    _write_files(directory, ADAPTER_FILE, hf_tensors, files)

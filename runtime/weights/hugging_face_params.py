@@ -40,13 +40,20 @@ class ParamMapping(NamedTuple):
     stack_dim: int | None = None
     is_transposed: bool = False
 
+    @property
+    def hf_shape(self) -> tuple[int, ...]:
+        """Shape of each Hugging Face tensor."""
+        size = math.prod(self.shape)
+        if self.fan_in is None:  # Embedding tables stay 2-D.
+            return self.shape if self.name in ("embed", "places") else (size,)
+        shape = (self.fan_in, size // self.fan_in)
+        return shape[::-1] if self.is_transposed else shape
+
     def from_hf(self, tensors: Tensors) -> LazyTensor:
         """Returns the Diamond parameter as a lazy view of the Hugging Face tensors."""
         views = []
         for name in self.hf_names:
             array = tensors[name]
-            if array.size != math.prod(self.shape):
-                raise ValueError(f"`{name}` has shape {list(array.shape)}")
             # Transposing and splitting dims give views, so the file is not read yet.
             views.append((array.T if self.is_transposed else array).reshape(self.shape))
         return views[0] if self.stack_dim is None else LazyStack(views, self.stack_dim)
@@ -59,12 +66,11 @@ class ParamMapping(NamedTuple):
 
     def to_hf(self, array: NDArray[Any]) -> Tensors:
         """Converts the Diamond parameter to named Hugging Face tensors."""
-        views = self.unstack(array)
-        if self.fan_in is not None:
-            views = [view.reshape(self.fan_in, -1) for view in views]
-        elif self.name not in ("embed", "places"):  # embedding tables stay 2-D
-            views = [view.reshape(-1) for view in views]
-        views = [view.T if self.is_transposed else view for view in views]
+        shape = self.hf_shape
+        views = [
+            view.reshape(shape[::-1]).T if self.is_transposed else view.reshape(shape)
+            for view in self.unstack(array)
+        ]
         return dict(zip(self.hf_names, views, strict=True))
 
 
@@ -76,9 +82,8 @@ def map_params(model: Transformer) -> Iterator[ParamMapping]:
     if model.positions == "learned":
         yield ParamMapping("embed", ("transformer.wte.weight",), (vocab, width))
         # `places` is the position embedding. Checkpoints fix that name.
-        yield ParamMapping(
-            "places", ("transformer.wpe.weight",), (model.context, width)
-        )
+        shape = (model.max_positions or model.context, width)
+        yield ParamMapping("places", ("transformer.wpe.weight",), shape)
         for i in range(model.layers):
             yield from _map_gpt2_block(model, f"blocks.{i}", f"transformer.h.{i}")
         yield from _map_norm("norm", "transformer.ln_f", width, has_bias=True)

@@ -7,6 +7,8 @@ training starts.
 """
 
 import base64
+import hashlib
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -14,11 +16,24 @@ from typing import Any
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.data import format_1
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import as_data_error
+from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
+from diamond.runtime.weights.safetensors import read_tensors
 from diamond.runtime.weights.start import TOKENIZER
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
 GENERATION_CONFIG = "generation_config.json"
+GENERIC_TOKENIZER = {"tokenizer_class": "PreTrainedTokenizerFast"}
+# Other forms of `tokenizer.json`.
+VOCABULARY_FILES = (
+    "added_tokens.json",
+    "vocab.json",
+    "merges.txt",
+    "tokenizer.model",
+    "tekken.json",
+)
 # The only files that are ever saved or restored. This excludes weights and code, and
 # stops a tampered run directory from making the export write to other paths.
 ALLOWED_FILES = (
@@ -27,27 +42,70 @@ ALLOWED_FILES = (
     TOKENIZER,
     TOKENIZER_CONFIG,
     "special_tokens_map.json",
-    "added_tokens.json",
-    "vocab.json",
-    "merges.txt",
-    "tokenizer.model",
-    "tekken.json",
+    *VOCABULARY_FILES,
     "chat_template.jinja",
     "chat_template.json",
 )
+TEMPLATE_DIR = "additional_chat_templates"
+TEMPLATE_FILE = re.compile(rf"{TEMPLATE_DIR}/[^/\\\0]+\.jinja")
+ORIGIN_KEY = "pretrained_origin"
+DIGEST_VALUES = 64  # from the start of each tensor
 
 
-def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str, str]:
+def describe_pretrained(
+    scheme: Scheme, root: Path, tokenizer: str | None, log: LogFn = no_log
+) -> dict[str, Any]:
+    """Returns the entries of `inputs.json` about the weights that a run starts from.
+
+    These are the result of `encode_files`, and the weights' place and digest, by which
+    an export recognizes and spares them.
+    """
+    if scheme.train.pretrained is None:
+        return {}
+    path = (root / scheme.train.pretrained).resolve()
+    entries: dict[str, Any] = {
+        ORIGIN_KEY: {"path": str(path), "digest": digest_weights(path)}
+    }
+    if files := encode_files(scheme, root, tokenizer, log):
+        entries["pretrained"] = files
+    if format_1.is_active() and isinstance(scheme.model, Transformer):
+        entries |= format_1.MARKER
+    return entries
+
+
+def digest_weights(path: Path) -> str:
+    """Hashes the start of each tensor, which tells models apart without reading them.
+
+    Raises:
+        DataError: If `read_tensors` fails.
+    """
+    digest = hashlib.sha256()
+    for name, array in sorted(read_tensors(path).items()):
+        digest.update(ascii(name).encode() + array.flat[:DIGEST_VALUES].tobytes())
+    return digest.hexdigest()
+
+
+def list_files(directory: Path) -> list[str]:
+    """Returns the names of a model directory's config and tokenizer files."""
+    templates = sorted((directory / TEMPLATE_DIR).glob("*.jinja"))
+    names = (*ALLOWED_FILES, *(f"{TEMPLATE_DIR}/{path.name}" for path in templates))
+    return [name for name in names if (directory / name).is_file()]
+
+
+def encode_files(
+    scheme: Scheme, root: Path, tokenizer: str | None, log: LogFn = no_log
+) -> dict[str, str]:
     """Reads the auxiliary files of the model in `scheme.train.pretrained`.
 
     Args:
         scheme: Training configuration.
         root: Directory that the scheme's paths are relative to.
         tokenizer: Contents of the training data's `tokenizer.json`, if it has one.
+        log: Receives a warning if that is not the model's tokenizer.
 
     Returns:
         Base64 contents by file name. Empty if the run does not start from a Hugging
-        Face directory, or uses a different tokenizer.
+        Face directory, or its tokenizer gives the model's tokens other IDs.
 
     Raises:
         DataError: If a file is unreadable.
@@ -58,15 +116,47 @@ def encode_files(scheme: Scheme, root: Path, tokenizer: str | None) -> dict[str,
     directory = root / name
     if not (directory / CONFIG).is_file():
         return {}
-    paths = [directory / file_name for file_name in ALLOWED_FILES]
     with as_data_error(f"{directory} cannot be read"):
-        files = {path.name: path.read_bytes() for path in paths if path.is_file()}
+        files = {key: (directory / key).read_bytes() for key in list_files(directory)}
+    # Now is better than after the training, when `sample` and `export` need them.
+    for key in (GENERATION_CONFIG, TOKENIZER_CONFIG):
+        if key in files and not format_1.is_active():
+            with as_data_error(f"{directory / key} is corrupt", (ValueError,)):
+                parse_json_without_code(files[key])
     if tokenizer is not None and TOKENIZER in files:
-        # With a different tokenizer, the token IDs in these files would be wrong.
-        if files[TOKENIZER] != tokenizer.encode():
-            return {}
-        del files[TOKENIZER]  # already saved with the run
+        files = _match_tokenizer(files, tokenizer.encode())
+        if not files:
+            log(
+                f"warning: `tokenizer` has other token IDs than `{name}/{TOKENIZER}`: "
+                "the model's chat template and end tokens do not carry over"
+            )
     return {name: base64.b64encode(data).decode() for name, data in files.items()}
+
+
+def _match_tokenizer(files: dict[str, bytes], tokenizer: bytes) -> dict[str, bytes]:
+    """Returns the files that stay true with `tokenizer`, which the run saves itself."""
+    files = dict(files)
+    original = files.pop(TOKENIZER)
+    if original == tokenizer:
+        return files
+    from tokenizers import Tokenizer  # optional, but the data has needed it
+
+    try:
+        old, new = Tokenizer.from_buffer(original), Tokenizer.from_buffer(tokenizer)
+    except Exception:  # `tokenizers` raises plain `Exception`.
+        return {}
+    if not old.get_vocab().items() <= new.get_vocab().items():
+        return {}
+    # Saving gives one spelling. The other parts, such as padding, do not split text.
+    first, second = (parse_json_without_code(x.to_str().encode()) for x in (old, new))
+    parts = ("normalizer", "pre_tokenizer", "model")
+    if old.get_vocab() == new.get_vocab() and all(first[k] == second[k] for k in parts):
+        return files
+    # The IDs still hold, as when tokens are added, but `transformers` would rebuild the
+    # original tokenizer from its class and its other files.
+    settings = parse_json_without_code(files.get(TOKENIZER_CONFIG, b"{}"))
+    files[TOKENIZER_CONFIG] = format_json(settings | GENERIC_TOKENIZER)
+    return {name: files[name] for name in files if name not in VOCABULARY_FILES}
 
 
 def decode_files(encoded: Mapping[str, Any]) -> dict[str, bytes]:
@@ -82,8 +172,28 @@ def decode_files(encoded: Mapping[str, Any]) -> dict[str, bytes]:
     try:
         return {
             name: base64.b64decode(encoded[name], validate=True)
-            for name in ALLOWED_FILES
-            if name in encoded
+            for name in encoded
+            if name in ALLOWED_FILES or TEMPLATE_FILE.fullmatch(name)
         }
     except (TypeError, ValueError) as error:
         raise ValueError(f"the files of `pretrained` are corrupt: {error}") from error
+
+
+def find_end_tokens(files: Mapping[str, bytes]) -> list[int]:
+    """Returns the IDs at which the model of these files stops generating.
+
+    Raises:
+        ValueError: If a config is corrupt.
+
+    Example:
+        >>> find_end_tokens({"config.json": b'{"eos_token_id": 2}'})
+        [2]
+    """
+    for name in (GENERATION_CONFIG, CONFIG):
+        ids = parse_json_without_code(files.get(name, b"{}")).get("eos_token_id")
+        if ids is not None:
+            ids = ids if isinstance(ids, list) else [ids]
+            if not all(isinstance(token, int) for token in ids):
+                raise ValueError(f"`eos_token_id` in `{name}` is not a token's ID")
+            return list(ids)
+    return []

@@ -18,14 +18,13 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.dsl.vocabulary.hugging_face import INDEX_FILE, SINGLE_FILE
 from diamond.runtime.failures import DataError, as_data_error, format_reason
 from diamond.runtime.files import open_atomic, remove_partials
 from diamond.runtime.untrusted_json import check_type, parse_json
 
 Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
-INDEX_FILE = "model.safetensors.index.json"
-SINGLE_FILE = "model.safetensors"
 LENGTH_BYTES = 8  # width of the header length at the start of a file
 MAX_HEADER_BYTES = 100 * 2**20  # bounds the JSON parsed from an untrusted file
 METADATA_KEY = "__metadata__"

@@ -6,8 +6,9 @@ outside `jit`, then replaces each placeholder, with every device reading only it
 from the memory-mapped file.
 """
 
+import contextlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +19,25 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from numpy.typing import NDArray
 
 from diamond.compiler.step.task import Params, Task
+from diamond.dsl.check.pretrained_files import find_missing_weights
 from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.vocabulary.data import Text
-from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.dsl.vocabulary.hugging_face import (
+    CONFIG,
+    parse_settings,
+    read_config,
+    restate_format_1,
+)
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.failures import DataError, InvalidSchemeError, truncate_lines
+from diamond.runtime.data import format_1
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    as_data_error,
+    truncate_lines,
+)
 from diamond.runtime.models.adapters import is_adapter_param
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.weights.hugging_face import from_hugging_face
@@ -75,10 +89,15 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
     if reason := find_path_problem(name):
         raise DataError(f"`{name}` {reason}")
     path = root / name
+    with as_data_error(f"{path} cannot be read"):
+        if path.is_dir() and (problem := find_missing_weights(path)):
+            raise DataError(f"`{name}` {problem}")
     tensors = read_tensors(path)
     if not isinstance(scheme.model, Transformer) or not (path / CONFIG).exists():
         # Hugging Face tensor names without a config suggest an incomplete download.
-        if path.is_dir() and "model.embed_tokens.weight" in tensors:
+        embeddings = ("embed_tokens.weight", "wte.weight", "lm_head.weight")
+        is_hugging_face = any(key.endswith(embeddings) for key in tensors)
+        if isinstance(scheme.model, Transformer) and path.is_dir() and is_hugging_face:
             raise DataError(
                 f"`{name}` has no `{CONFIG}`, which describes the architecture: copy "
                 "or download the complete directory"
@@ -96,6 +115,27 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
     return _replace_initial_values(task, converted, name)
+
+
+def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
+    """Gives a run of format 1 the model that it read from `config.json`, and warns."""
+    name, model = scheme.train.pretrained, scheme.model
+    if not format_1.is_active() or not isinstance(model, Transformer):
+        return scheme
+    if name is None or find_path_problem(name):
+        return scheme
+    with contextlib.suppress(ValueError):  # `start_from_weights` reports it.
+        config = read_config(root / name)
+        new, old = parse_settings(config), parse_settings(restate_format_1(config))
+        if misread := {key: old[key] for key in old if old[key] != new[key]}:
+            settings = ", ".join(f"`{key}`" for key in misread)
+            log(
+                f"warning: this run reads `{name}` as diamondc 0.1.0 did, with another "
+                f"{settings} than `transformers`: train in a new directory to read it "
+                "correctly"
+            )
+            return replace(scheme, model=replace(model, **misread))
+    return scheme
 
 
 def _replace_initial_values(

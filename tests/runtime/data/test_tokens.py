@@ -1,5 +1,6 @@
 """Text encoded by a tokenizer, and documents that do not see each other."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import tokenizers
 
 from diamond.dsl.vocabulary import Scheme, Text, Transformer
 from diamond.runtime import files
-from diamond.runtime.data import DataError, open_data
+from diamond.runtime.data import DataError, format_1, open_data
 from diamond.runtime.tasks.task import make_task
 
 WORDS = ("<eos>", "<unk>", "a", "b", "c", "d")
@@ -117,3 +118,22 @@ def test_an_empty_file_of_tokens_is_encoded_again(root: Path) -> None:
     whole = opened(root).train_text.tolist()
     next(root.glob(".diamond/*.npy")).write_bytes(b"")
     assert opened(root).train_text.tolist() == whole
+
+
+def test_a_separator_amid_a_file_is_rejected_unless_it_is_meant(root: Path) -> None:
+    tokenizer = tokenizers.Tokenizer.from_file(str(root / "t.json"))
+    tokenizer.add_special_tokens(["<eos>"])
+    tokenizer.save(str(root / "t.json"))
+    (root / "1.txt").write_text("<eos> a b <eos>\n")  # At either end it hides nothing.
+    assert opened(root).train_text.tolist()[:5] == [0, 2, 3, 0, 0]
+    (root / "3.txt").write_text("a <eos> b")
+    for _ in ("encoded", "cached"):
+        with pytest.raises(DataError, match=r"`<eos>` occurs inside .*3\.txt"):
+            opened(root)
+    meant = opened(root, replace(TERM, split_files=True))
+    assert meant.train_text.tolist()[-4:] == [2, 0, 3, 0]
+    warnings: list[str] = []
+    with format_1.activate():
+        old = open_data(TERM, root, model=MODEL, log=warnings.append)
+    assert old.train_text.tolist() == meant.train_text.tolist()
+    assert old.separator == 0 and "attention is cut" in warnings[0]

@@ -131,6 +131,6 @@ def test_a_folder_with_other_tokens(tmp_path) -> None:
         "tokenizer.json",
     }
     assert encode_files(scheme, tmp_path, "{}").keys() == {"config.json"}
-    assert encode_files(scheme, tmp_path, "{ }") == {}
+    assert encode_files(scheme, tmp_path, '{"model": "another"}') == {}
     scratch = replace(scheme, train=diamond.Train())
     assert encode_files(scratch, tmp_path, None) == {}

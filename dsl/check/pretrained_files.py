@@ -1,0 +1,104 @@
+"""Finds the files that `train.pretrained` lacks, for `diamondc check`.
+
+These are warnings, because a scheme may be checked on a machine without the weights.
+Loading a scheme does not look for them: Python may run it from another directory.
+"""
+
+import contextlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.legality.finding import Finding
+from diamond.dsl.vocabulary.data import Text
+from diamond.dsl.vocabulary.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
+from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.scheme import Scheme
+
+HEAD_BYTES = 2**23  # enough for the header or the index of any supported model
+LFS_POINTER = b"version https://git-lfs"
+OTHER_WEIGHTS = ("pytorch_model*.bin", "*.pth", "*.gguf", "*.h5", "*.msgpack", "*.onnx")
+
+
+def check_pretrained_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
+    """Warns of missing weights, and of a missing config or tokenizer beside them."""
+    name, data = scheme.train.pretrained, scheme.data
+    if name is None:
+        return
+    path, is_transformer = root / name, isinstance(scheme.model, Transformer)
+    problems = []
+    try:
+        if problem := find_missing_weights(path):
+            problems.append(problem)
+        elif is_transformer and path.is_dir() and _needs_config(path):
+            problems.append(f"has no `{CONFIG}`, which describes the architecture")
+        if isinstance(data, Text) and data.tokenizer is not None:
+            tokenizer = root / data.tokenizer
+            if tokenizer.parent == path and path.is_dir() and not tokenizer.is_file():
+                problems.append(f"has no `{tokenizer.name}`")
+        is_unknown = is_transformer and not (path / CONFIG).is_file()
+    except OSError as error:
+        problems, is_unknown = [f"cannot be read: {error.strerror}"], is_transformer
+    advice = "copy or download it before the run"
+    if is_unknown:
+        advice += "; until then, the model's sizes are not checked against it"
+    for problem in problems:
+        yield Finding(
+            "D150",
+            f"`{name}` {problem}",
+            ("train", "pretrained"),
+            help=advice,
+            severity="warning",
+        )
+
+
+def find_missing_weights(path: Path) -> str | None:
+    """Says what a file or a directory of weights lacks, or returns None.
+
+    Example:
+        >>> find_missing_weights(Path("no-such-model"))
+        'does not exist'
+    """
+    if not path.exists():
+        return "does not exist"
+    files = _list_weight_files(path) if path.is_dir() else [path]
+    if missing := [file.name for file in files if not file.is_file()]:
+        others = (file for pattern in OTHER_WEIGHTS for file in path.glob(pattern))
+        if other := min(others, default=None):
+            return (
+                f"has no `{missing[0]}`, and `{other.name}` is not read: load the "
+                "model with `transformers` and convert it with `save_pretrained`"
+            )
+        more = format_count(len(missing) - 1, "other shard")
+        return f"has no `{missing[0]}`" + (f" and lacks {more}" if missing[1:] else "")
+    for file in files:
+        if _read_head(file, len(LFS_POINTER)) == LFS_POINTER:
+            return f"has a pointer in place of `{file.name}`: run `git lfs pull`"
+    return None
+
+
+def _list_weight_files(directory: Path) -> list[Path]:
+    single, index = directory / SINGLE_FILE, directory / INDEX_FILE
+    if single.is_file() or not index.is_file():
+        return [single]
+    # A corrupt index is reported when the weights are read.
+    with contextlib.suppress(
+        ValueError, LookupError, TypeError, AttributeError, RecursionError
+    ):
+        names = set(json.loads(_read_head(index))["weight_map"].values())
+        return [directory / name for name in sorted(names) if Path(name).name == name]
+    return []
+
+
+def _needs_config(directory: Path) -> bool:
+    """Returns whether the config is absent, and the tensors lack Diamond's names."""
+    if (directory / CONFIG).is_file():
+        return False
+    files = (directory / SINGLE_FILE, directory / INDEX_FILE)
+    return not any(file.is_file() and b'"embed"' in _read_head(file) for file in files)
+
+
+def _read_head(path: Path, num_bytes: int = HEAD_BYTES) -> bytes:
+    with path.open("rb") as file:
+        return file.read(num_bytes)

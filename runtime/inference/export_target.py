@@ -1,0 +1,163 @@
+"""Decides what an export may replace or delete, before it writes anything.
+
+An export replaces only the files of an earlier one, leaves none of those behind to
+change what `transformers` loads, and spares the weights that the run started from.
+"""
+
+import contextlib
+import json
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
+from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.outputs import check_replaceable
+from diamond.runtime.weights.hugging_face import (
+    ADAPTER_CONFIG,
+    ADAPTER_FILE,
+    FILES_KEY,
+    METADATA,
+    parse_json_without_code,
+)
+from diamond.runtime.weights.pretrained_files import (
+    ORIGIN_KEY,
+    digest_weights,
+    list_files,
+)
+from diamond.runtime.weights.safetensors import READ_ERRORS, read_metadata
+
+# Settings of a base model's `config.json` that an export may change.
+UPDATED_SETTINGS = ("architectures", "dtype", "torch_dtype", "max_position_embeddings")
+WAY_OUT = "choose another name, or delete it first"
+
+
+def check_spares_base(run: TrainedRun, to: Path) -> None:
+    """Raises `SetupError` if writing to `to` would change the run's `pretrained`."""
+    name = run.scheme.train.pretrained
+    if name is None:
+        return
+    # The name is relative to the scheme, which is usually in one of these directories.
+    roots = (Path(), *run.directory.resolve().parents)
+    bases = {(root / name).resolve() for root in roots}
+    is_moved_base = False
+    if isinstance(origin := _read_origin(run).get("path"), str):
+        bases.add(Path(origin))
+        is_moved_base = _has_base(run, to) and not _has_base(run, Path(origin))
+    # The files of a base may be links into the target.
+    bases |= {(base / SINGLE_FILE).resolve() for base in bases}
+    if is_moved_base or bases & {to.resolve(), to.resolve() / SINGLE_FILE}:
+        raise SetupError(
+            f"{to} has the weights that `{run.scheme.name}` started from: choose "
+            "another name"
+        )
+
+
+def check_file(path: Path) -> None:
+    """Raises `SetupError` if `path` is a file that no export has written."""
+    check_replaceable(
+        path, "export", lambda _: read_metadata(path).keys() == {"scheme", "step"}
+    )
+
+
+def check_adapter_directory(run: TrainedRun, directory: Path) -> None:
+    """Raises `SetupError` unless an adapter may be written to `directory`."""
+    _check_files(directory, ADAPTER_FILE, ADAPTER_CONFIG, (), _is_own_adapter)
+    has_weights = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
+    if has_weights and not _has_base(run, directory):
+        raise SetupError(
+            f"{directory} has a whole model, to which `transformers` would add the "
+            f"adapter: {WAY_OUT}"
+        )
+
+
+def find_stale_files(
+    run: TrainedRun, directory: Path, files: Mapping[str, bytes]
+) -> list[Path]:
+    """Returns what earlier exports left in `directory` that a model's will not replace.
+
+    Args:
+        run: The run to export.
+        directory: Output directory.
+        files: The small files to write, with the base model's `config.json` if any.
+
+    Raises:
+        SetupError: If the export would replace another's file, or a file that it may
+            not delete would change the model.
+    """
+
+    def is_own_config(config: dict[str, Any]) -> bool:
+        if CONFIG not in files:  # Unlike `transformers`, an export writes no version.
+            return "bos_token_id" in config and "transformers_version" not in config
+        # The base model has the same settings, and may lie where the run cannot tell.
+        if directory.resolve().name == Path(run.scheme.train.pretrained or "").name:
+            return False
+        ignored = dict.fromkeys(UPDATED_SETTINGS)
+        return config | ignored == parse_json_without_code(files[CONFIG]) | ignored
+
+    changed = [name for name in files if not _has_bytes(directory / name, files[name])]
+    _check_files(directory, SINGLE_FILE, CONFIG, changed, is_own_config)
+    _check_files(directory, ADAPTER_FILE, ADAPTER_CONFIG, (), _is_own_adapter)
+    stale = [directory / ADAPTER_CONFIG, directory / ADAPTER_FILE]
+    if not (directory / SINGLE_FILE).is_file():
+        return stale
+    checksums = None  # A release's export does not list its files.
+    with contextlib.suppress(*READ_ERRORS):
+        checksums = dict(json.loads(read_metadata(directory / SINGLE_FILE)[FILES_KEY]))
+    for name in list_files(directory):
+        path = directory / name
+        is_added_by_user = checksums is not None and name not in checksums
+        if name == CONFIG or name in files or is_added_by_user:
+            continue
+        is_unchanged = checksums and checksums[name] == zlib.crc32(path.read_bytes())
+        if not is_unchanged or (path.parent != directory and path.parent.is_symlink()):
+            raise SetupError(
+                f"{path} is no part of this export, and may be another model's: "
+                f"{WAY_OUT}"
+            )
+        stale.append(path)
+    return stale
+
+
+def _read_origin(run: TrainedRun) -> dict[str, Any]:
+    """Returns the place and digest of the run's base. A release's run has neither."""
+    origin = run.read_preprocessing().get(ORIGIN_KEY) if run.has_preprocessing else None
+    return origin if isinstance(origin, dict) else {}
+
+
+def _has_base(run: TrainedRun, path: Path) -> bool:
+    """Returns whether `path` has the weights that the run started from, or a copy."""
+    with contextlib.suppress(DataError, OSError):
+        is_stored = path.is_file() or path.is_dir()  # A pipe would block.
+        return is_stored and digest_weights(path) == _read_origin(run).get("digest")
+    return False
+
+
+def _has_bytes(path: Path, contents: bytes) -> bool:
+    return path.is_file() and path.read_bytes() == contents
+
+
+def _is_own_adapter(config: dict[str, Any]) -> bool:
+    # `peft` writes all of its settings, and an export only those that it needs.
+    return "lora_alpha" in config and "lora_dropout" not in config
+
+
+def _check_files(
+    directory: Path,
+    weights: str,
+    config: str,
+    others: Iterable[str],
+    is_own_config: Callable[[dict[str, Any]], bool],
+) -> None:
+    """Raises if one of the named files exists, unless `weights` is an export's."""
+
+    def is_export(_: Path) -> bool:
+        metadata = read_metadata(directory / weights)
+        if metadata == {"format": "pt"}:  # as `transformers` and earlier releases write
+            return is_own_config(json.loads((directory / config).read_bytes()))
+        return METADATA.items() <= metadata.items()
+
+    for name in (weights, config, *others):
+        check_replaceable(directory / name, "export", is_export)
