@@ -8,10 +8,18 @@ roughly doubles planning time. Both work on shapes and need no device mesh.
 
 import math
 from dataclasses import replace
+from typing import Any
 
 import jax
+from jax.extend import core
 
-from diamond.compiler.compat import dce_jaxpr, make_abstract_mesh
+from diamond.compiler.compat import (
+    dce_jaxpr,
+    iter_inner_jaxprs,
+    make_abstract_mesh,
+    run_jaxpr,
+    unwrap_jaxpr,
+)
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import list_step_variants
@@ -29,7 +37,7 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
     """Sets `plan.flops` to the cost of the loss and gradient of one batch shard.
 
     The count is XLA's cost analysis of the unsharded model before optimization, or None
-    if the backend provides no analysis.
+    if the backend provides no analysis. A `scan` counts with all its iterations.
 
     Args:
         plan: Plan that determines how the batch is sharded.
@@ -43,11 +51,48 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
         num_examples = plan.repeats * x.shape[0] // plan.num_batch_shards
         local_batch[name] = jax.ShapeDtypeStruct((num_examples, *x.shape[1:]), x.dtype)
     params = task.abstract_params()
-    lowered = jax.jit(jax.value_and_grad(task.loss)).lower(params, local_batch)
-    cost = lowered.cost_analysis()
+    traced = jax.jit(jax.value_and_grad(task.loss)).trace(params, local_batch)
+    cost = traced.lower().cost_analysis()
+    if cost is None:
+        return replace(plan, flops=None)
+    jaxpr = unwrap_jaxpr(traced.jaxpr)
+    jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))  # as lowering does
+    flops = float(cost["flops"]) + _count_repeated_flops(jaxpr, {})
     # Attention spans the full sequence, so divide the result and not the input shape.
-    flops = None if cost is None else float(cost["flops"]) / num_token_shards
-    return replace(plan, flops=flops)
+    return replace(plan, flops=flops / num_token_shards)
+
+
+def _count_repeated_flops(jaxpr: core.Jaxpr, cache: dict[core.Jaxpr, float]) -> float:
+    """Returns the FLOPs that XLA's analysis omits by counting each loop body once.
+
+    Args:
+        jaxpr: A computation without dead code.
+        cache: XLA's count for the bodies seen so far, which equal layers share.
+    """
+    total = 0.0
+    for equation in jaxpr.eqns:
+        name, bodies = equation.primitive.name, list(iter_inner_jaxprs(equation))
+        if name == "shard_map":  # Its loops cannot be lowered without its mesh.
+            continue
+        inner = [_count_repeated_flops(body, cache) for body in bodies]
+        if name != "scan":
+            total += max(inner) if name == "cond" else sum(inner)
+            continue
+        [body], length = bodies, equation.params["length"]
+        if body not in cache:
+            cache[body] = _count_body_flops(body)
+        # An unrolled loop has several copies of its body, and more for the remainder.
+        unroll = equation.params["unroll"] or max(length, 1)
+        num_copies = min(length, unroll + length % unroll)
+        total += (length - num_copies) * cache[body] + length * inner[0]
+    return total
+
+
+def _count_body_flops(body: core.Jaxpr) -> float:
+    shapes = [var.aval for var in (*body.constvars, *body.invars)]
+    lowered = jax.jit(lambda *args: run_jaxpr(body, args)).lower(*shapes)
+    cost: Any = lowered.cost_analysis()
+    return float(cost.get("flops", 0))  # A body that only moves data has no entry.
 
 
 def add_activation_memory(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.parallelism.layers.online_softmax import split_heads
 from diamond.compiler.parallelism.layers.precision import fp32_einsum
-from diamond.compiler.parallelism.layers.ring_attention import split_heads
 from diamond.compiler.step.task import Params
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import count_positions

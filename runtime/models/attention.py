@@ -3,7 +3,7 @@
 Supports rotary position embeddings (RoPE; Su et al. 2021, arXiv 2104.09864),
 grouped-query attention (Ainslie et al. 2023, arXiv 2305.13245), QK normalization,
 sliding windows and document masks. Tensor parallelism shards the heads, and sequence
-parallelism shards the tokens.
+parallelism shards the tokens. Long sequences use `blockwise_attention`.
 
 Einsum letters are b: examples, q/k: query/key tokens, h: key heads and d: head_dim. The
 ellipsis stands for the query heads per key head, a dim that only grouped-query
@@ -19,10 +19,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
+from jax.typing import DTypeLike
 from numpy.typing import NDArray
 
+from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
+from diamond.compiler.parallelism.layers.online_softmax import split_heads
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
-from diamond.compiler.parallelism.layers.ring_attention import split_heads
+from diamond.compiler.parallelism.layers.token_blocks import is_long
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
@@ -149,6 +152,8 @@ def causal_attention(
         An array shaped like `q`, in the dtype of `v`. The softmax uses at least fp32.
     """
     _, num_tokens, _, head_dim = q.shape
+    if is_long(num_tokens):
+        return blockwise_attention(q, k, v, document_ids, window)
     # Move heads before tokens once, so all products and gradients share one layout.
     q, k, v = (jnp.swapaxes(x, 1, 2) for x in (q / math.sqrt(head_dim), k, v))
     if q.shape[1] != k.shape[1]:  # A group dim of size 1 would only slow XLA down.
@@ -207,13 +212,40 @@ def apply_rope(
         freqs: Frequencies from `compute_rope_freqs`.
     """
     num_tokens = x.shape[1] * (sequence_group.size if sequence_group else 1)
-    # NumPy computes the `[tokens, 1, head_dim / 2]` table in fp64 at trace time.
-    angles = (np.arange(num_tokens)[:, None] * np.asarray(freqs))[:, None, :]
     x32 = widen_to_fp32(x)
-    cos = jnp.asarray(np.cos(angles), x32.dtype)
-    sin = jnp.asarray(np.sin(angles), x32.dtype)
+    if is_long(num_tokens):
+        cos, sin = _compose_rotations(num_tokens, tuple(freqs), x32.dtype)
+    else:
+        cos, sin = _tabulate_rotations(range(num_tokens), freqs, x32.dtype)
     if sequence_group is not None:
         cos, sin = sequence_group.select_local(cos), sequence_group.select_local(sin)
     a, b = jnp.split(x32, 2, axis=-1)
     rotated = jnp.concatenate([a * cos - b * sin, a * sin + b * cos], axis=-1)
     return rotated.astype(x.dtype)
+
+
+def _tabulate_rotations(
+    positions: range, freqs: Sequence[float], dtype: DTypeLike
+) -> tuple[jax.Array, jax.Array]:
+    """Returns cosines and sines as constants, `[positions, 1, head_dim / 2]`."""
+    # NumPy computes the table in fp64 at trace time.
+    angles = (np.asarray(positions)[:, None] * np.asarray(freqs))[:, None, :]
+    return jnp.asarray(np.cos(angles), dtype), jnp.asarray(np.sin(angles), dtype)
+
+
+@partial(jax.jit, static_argnums=(0, 1, 2))  # All layers share one pair of tables.
+def _compose_rotations(
+    num_tokens: int, freqs: tuple[float, ...], dtype: DTypeLike
+) -> tuple[jax.Array, jax.Array]:
+    """Like `_tabulate_rotations`, from two tables of about `sqrt(tokens)` rows.
+
+    A position is the sum of a coarse and a fine one, and their rotations compose.
+    Multiplying in fp32 instead would put the angle of token 100,000 off by up to 0.004.
+    """
+    stride = math.isqrt(num_tokens)
+    coarse = _tabulate_rotations(range(0, num_tokens, stride), freqs, dtype)
+    cos_a, sin_a = (table[:, None] for table in coarse)
+    cos_b, sin_b = _tabulate_rotations(range(stride), freqs, dtype)
+    cos = (cos_a * cos_b - sin_a * sin_b).reshape(-1, 1, len(freqs))
+    sin = (sin_a * cos_b + cos_a * sin_b).reshape(-1, 1, len(freqs))
+    return cos[:num_tokens], sin[:num_tokens]

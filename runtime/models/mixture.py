@@ -11,7 +11,7 @@ The `apply_with_*` functions let losses treat dense models and mixtures uniforml
 import functools
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -33,7 +33,11 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.runtime.models.functional import FunctionalModule
 from diamond.runtime.models.layers import Dense, make_normal_param
-from diamond.runtime.models.transformer import BlockBase, EmbedAndHead
+from diamond.runtime.models.transformer import (
+    BlockBase,
+    EmbedAndHead,
+    TransformerModule,
+)
 
 
 class RoutingStats(NamedTuple):
@@ -208,13 +212,13 @@ class MixtureModule(EmbedAndHead):
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
-        logits, _ = self.apply_with_routing(tokens)
-        return logits
+        features, _ = self.apply_with_routing(tokens)
+        return self.compute_logits(features)
 
     def apply_with_routing(
         self, tokens: jax.Array, groups: TokenGroups | None = None
     ) -> tuple[jax.Array, RoutingStats]:
-        """Returns next-token logits and the routing statistics averaged over layers.
+        """Returns the last block's output and the layers' mean routing statistics.
 
         Args:
             tokens: Token ids, `[examples, tokens]`.
@@ -226,7 +230,14 @@ class MixtureModule(EmbedAndHead):
             apply = functools.partial(block, groups=groups)
             x, stats = checkpoint_block(apply, self.remat)(x)
             all_stats.append(stats)
-        return self.compute_logits(x), _average_stats(all_stats)
+        return x, _average_stats(all_stats)
+
+
+def call_model(module: Any, x: Any, may_factor: bool) -> Any:
+    """Returns `module(x)`, or with `may_factor` a dense transformer's `Logits`."""
+    if may_factor and isinstance(module, TransformerModule):
+        return module.factor_logits(module.compute_features(x))
+    return module(x)
 
 
 def apply_with_penalty(
@@ -234,7 +245,9 @@ def apply_with_penalty(
     params: Params,
     x: jax.Array,
     groups: TokenGroups | None = None,
-) -> tuple[jax.Array, jax.Array | None]:
+    *,
+    may_factor: bool = False,
+) -> tuple[Any, jax.Array | None]:
     """Applies a model and returns its outputs and auxiliary loss.
 
     Args:
@@ -243,6 +256,7 @@ def apply_with_penalty(
         x: A batch of inputs.
         groups: Token positions to route separately (see `Mixture.route_groups`), or
             None to route all tokens together.
+        may_factor: Whether the caller accepts `FactoredLogits` for long sequences.
 
     Returns:
         The outputs, and the weighted load-balancing loss to add to the mean loss. The
@@ -251,26 +265,29 @@ def apply_with_penalty(
     module = model.merge(params)
     x = model.cast_inputs(x)
     if not isinstance(module, MixtureModule):
-        return module(x), None
-    outputs, stats = module.apply_with_routing(x, groups)
-    return outputs, module.routing.balance * stats.imbalance
+        return call_model(module, x, may_factor), None
+    features, stats = module.apply_with_routing(x, groups)
+    apply_head = module.factor_logits if may_factor else module.compute_logits
+    return apply_head(features), module.routing.balance * stats.imbalance
 
 
 def apply_with_metrics(
-    model: FunctionalModule, params: Params, x: jax.Array
-) -> tuple[jax.Array, dict[str, jax.Array]]:
+    model: FunctionalModule, params: Params, x: jax.Array, *, may_factor: bool = False
+) -> tuple[Any, dict[str, jax.Array]]:
     """Applies a model for evaluation and returns its outputs and per-example metrics.
 
     A mixture of experts reports `dropped`, the fraction of routing choices that
-    exceeded expert capacity. Other models report no metrics.
+    exceeded expert capacity. Other models report no metrics. The arguments are those of
+    `apply_with_penalty`.
     """
     module = model.merge(params)
     x = model.cast_inputs(x)
     if not isinstance(module, MixtureModule):
-        return module(x), {}
+        return call_model(module, x, may_factor), {}
     # Route examples separately, so that results do not depend on the rest of the batch.
-    outputs, stats = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
-    return outputs[:, 0], {"dropped": stats.dropped[:, 0]}
+    features, stats = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
+    apply_head = module.factor_logits if may_factor else module.compute_logits
+    return apply_head(features[:, 0]), {"dropped": stats.dropped[:, 0]}
 
 
 def _average_stats(all_stats: Sequence[RoutingStats]) -> RoutingStats:

@@ -30,6 +30,7 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models.adapters import add_adapters
+from diamond.runtime.models.factored_logits import Logits
 from diamond.runtime.models.functional import (
     FunctionalModule,
     call_in_training,
@@ -119,7 +120,7 @@ def _stack_leaves(*leaves: jax.Array) -> jax.Array:
 def make_transformer_parts(
     config: Transformer,
     vocab_size: int,
-    loss_fn: Callable[[jax.Array, jax.Array], jax.Array | Mean],
+    loss_fn: Callable[[Logits, jax.Array], jax.Array | Mean],
     train: Train,
     axes: ModelAxes,
     experts: Expert | None = None,
@@ -186,7 +187,7 @@ def make_transformer_parts(
     ) -> tuple[dict[str, jax.Array], Params | None]:
         """Computes a microbatch's loss from the last block's output."""
         # The head has no variables.
-        logits = embed_and_head.merge(params).compute_logits(x)
+        logits = embed_and_head.merge(params).factor_logits(x)
         loss = loss_fn(logits, batch["y"])
         if isinstance(loss, Mean):
             # Normalize by the weight of the entire batch, not only of this microbatch.

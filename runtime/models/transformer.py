@@ -25,9 +25,11 @@ from diamond.compiler.parallelism.layers.remat import (
     checkpoint_block,
     make_checkpoint_policy,
 )
+from diamond.compiler.parallelism.layers.token_blocks import is_long
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.attention import Attention, unstack
+from diamond.runtime.models.factored_logits import FactoredLogits, Logits
 from diamond.runtime.models.layers import (
     NORMS,
     Dense,
@@ -186,6 +188,17 @@ class EmbedAndHead(nnx.Module):
             x = self.vocab_group.copy_to_group(x)
         return fp32_einsum("bte,ve->btv", x, self.embed[...])
 
+    def factor_logits(self, x: jax.Array) -> Logits:
+        """Like `compute_logits`, but leaves a long sequence's product to the loss."""
+        if not is_long(x.shape[1]):
+            return self.compute_logits(x)
+        x = self.norm(x)
+        if self.vocab_group is not None:
+            x = self.vocab_group.copy_to_group(x)
+        if self.head is None:
+            return FactoredLogits(x, self.embed[...], vocab_dim=0)
+        return FactoredLogits(x, self.head.kernel[...], vocab_dim=1)
+
 
 class TransformerModule(EmbedAndHead):
     """A decoder-only transformer that predicts the next token.
@@ -218,6 +231,10 @@ class TransformerModule(EmbedAndHead):
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
+        return self.compute_logits(self.compute_features(tokens))
+
+    def compute_features(self, tokens: jax.Array) -> jax.Array:
+        """Returns the output of the last block, `[examples, tokens, width]`."""
         x = self.embed_tokens(tokens)
         document_ids = None
         if self.separator is not None:
@@ -226,7 +243,7 @@ class TransformerModule(EmbedAndHead):
             document_ids = jnp.cumsum(is_separator, axis=1) - is_separator
         for block in self.blocks:
             x = self._apply_block(block, x, document_ids)
-        return self.compute_logits(x)
+        return x
 
     def _apply_block(
         self, block: TransformerBlock, x: jax.Array, document_ids: jax.Array | None

@@ -26,9 +26,11 @@ from diamond.compiler.step.task import (
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary.losses import CrossEntropy
+from diamond.dsl.vocabulary.metrics import Perplexity
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.models.adapters import restrict_to_adapters
+from diamond.runtime.models.factored_logits import FactoredLogits
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.mixture import apply_with_metrics, apply_with_penalty
 from diamond.runtime.tasks.losses import (
@@ -119,7 +121,7 @@ def build_task(
 def make_mean_loss(
     model: FunctionalModule,
     example_losses: ExampleLosses,
-    precision: str,
+    train: Train,
     inputs: Template = "x",
 ) -> Callable[..., Any]:
     """Returns the training loss `(params, batch, groups=None) -> scalar or Mean`.
@@ -128,15 +130,18 @@ def make_mean_loss(
     penalty of a mixture of experts. `groups` lists token positions that are routed to
     experts together.
     """
-    model = with_precision(model, precision)
-    casts = make_precision_casts(precision, is_user_loss=False)
+    model = with_precision(model, train.precision)
+    casts = make_precision_casts(train.precision, is_user_loss=False)
+    may_factor = isinstance(train.loss, CrossEntropy)
 
     def loss(
         params: Params, batch: Batch, groups: TokenGroups | None = None
     ) -> jax.Array | Mean:
         batch = casts.batch(batch)
         x = unflatten_batch(inputs, batch)
-        outputs, penalty = apply_with_penalty(model, params, x, groups)
+        outputs, penalty = apply_with_penalty(
+            model, params, x, groups, may_factor=may_factor
+        )
         losses = example_losses(outputs, batch["y"])
         mean = reduce_losses(apply_example_weights(losses, batch))
         if penalty is None:
@@ -155,11 +160,14 @@ def _build_with_scheme_loss(
 ) -> Task:
     check_metrics(train)
     example_losses = make_example_losses(train.loss)
-    loss = make_mean_loss(model, example_losses, train.precision, inputs)
+    loss = make_mean_loss(model, example_losses, train, inputs)
     model = with_precision(model, train.precision)
     casts = make_precision_casts(train.precision, is_user_loss=False)
+    are_logits = isinstance(train.loss, CrossEntropy)
+    # `report_means` derives the perplexity, whereas other metrics need all outputs.
+    may_factor = are_logits and all(isinstance(m, Perplexity) for m in train.metrics)
 
-    def predict(params: Params, batch: Batch) -> jax.Array:
+    def predict(params: Params, batch: Batch) -> Any:
         x = unflatten_batch(inputs, casts.batch(batch))
         outputs, _ = apply_with_metrics(model, params, x)
         return outputs
@@ -170,7 +178,7 @@ def _build_with_scheme_loss(
         _, metrics = apply_with_metrics(model, params, x)
         return metrics
 
-    def output_metrics(outputs: jax.Array, batch: Batch) -> dict[str, jax.Array]:
+    def output_metrics(outputs: Any, batch: Batch) -> dict[str, jax.Array]:
         """Returns each example's loss, accuracy and, for `score`, its outputs."""
         batch = casts.batch(batch)
         per_example = apply_example_weights(example_losses(outputs, batch["y"]), batch)
@@ -178,7 +186,7 @@ def _build_with_scheme_loss(
             metrics = {"loss": per_example.sum, WEIGHT: per_example.weight}
         else:
             metrics = {"loss": per_example}
-        if train.metrics:
+        if train.metrics and not isinstance(outputs, FactoredLogits):
             metrics[PREDICTED] = outputs
         extras = measure_accuracy(train.loss, outputs, batch["y"])
         extras |= measure_log_loss(train.loss, outputs, batch)
@@ -186,15 +194,17 @@ def _build_with_scheme_loss(
         return metrics | {name: value.astype(dtype) for name, value in extras.items()}
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        metrics = output_metrics(predict(params, batch), batch)
-        return metrics | model_metrics(params, batch)
+        x = unflatten_batch(inputs, casts.batch(batch))
+        outputs, metrics = apply_with_metrics(model, params, x, may_factor=may_factor)
+        return output_metrics(outputs, batch) | metrics
 
     def score(outputs: Any, batch: Any, mean_loss: float) -> dict[str, float]:
+        if outputs is None:  # The logits were factored.
+            return {}
         return compute_metrics(
             train.metrics, train.loss, outputs, batch["y"], mean_loss
         )
 
-    are_logits = isinstance(train.loss, CrossEntropy)
     task = Task(
         init=model.init,
         loss=loss,

@@ -171,7 +171,7 @@ def _build_model_task(
     def sharded_loss(axes: ModelAxes) -> Callable[[Params, Batch], jax.Array]:
         """Returns one device's loss as a function of its parameter shards."""
         losses = make_example_losses(train.loss, num_outputs, axes.tensor)
-        return make_mean_loss(_build_shard(spec, axes), losses, train.precision)
+        return make_mean_loss(_build_shard(spec, axes), losses, train)
 
     def make_shard(axes: ModelAxes) -> tuple[FunctionalModule, LossFn]:
         """Like `sharded_loss`, but for training with dropout or batch statistics."""

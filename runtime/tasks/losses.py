@@ -3,7 +3,8 @@
 Each returns one value per example, computed in at least float32, so that training and
 evaluation can share it. With class weights or ignored targets, the result is instead a
 `Mean`, a (sum, weight) pair that is divided only after summing over all devices.
-Cross-entropy also accepts logits whose class dim is sharded over devices.
+Cross-entropy also accepts logits whose class dim is sharded over devices, and the
+`FactoredLogits` of long sequences.
 """
 
 import functools
@@ -22,12 +23,14 @@ from diamond.compiler.step.task import Batch
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
+from diamond.runtime.models.factored_logits import FactoredLogits, Logits
+from diamond.runtime.models.mixture import call_model
 from diamond.runtime.tasks.targets import to_classes
 
 # A loss as users write it: (model, batch) -> scalar or `Mean`.
 LossFn = Callable[[Any, Any], Any]
 # (outputs, targets) -> one loss per example.
-ExampleLosses = Callable[[jax.Array, jax.Array], jax.Array | Mean]
+ExampleLosses = Callable[[Any, jax.Array], jax.Array | Mean]
 
 
 def make_example_losses(
@@ -66,7 +69,7 @@ def _apply_cross_entropy(
     config: CrossEntropy,
     num_outputs: int | None,
     group: DeviceGroup | None,
-    logits: jax.Array,
+    logits: Logits,
     targets: jax.Array,
 ) -> jax.Array | Mean:
     """Computes the cross-entropy with its options, for targets in any encoding."""
@@ -112,10 +115,12 @@ def make_model_loss(
     """
     example_losses = make_example_losses(train.loss, num_outputs, group)
     is_bf16 = train.precision == "bf16"
+    may_factor = isinstance(train.loss, CrossEntropy)
 
     def loss(model: Any, batch: Batch) -> Any:
         x = unflatten_batch(inputs, batch)
-        losses = example_losses(model(round_to_bf16(x) if is_bf16 else x), batch["y"])
+        outputs = call_model(model, round_to_bf16(x) if is_bf16 else x, may_factor)
+        losses = example_losses(outputs, batch["y"])
         return reduce_losses(apply_example_weights(losses, batch))
 
     return loss
@@ -146,7 +151,7 @@ def reduce_losses(losses: jax.Array | Mean) -> jax.Array | Mean:
 
 
 def cross_entropy(
-    logits: jax.Array,
+    logits: Logits,
     targets: jax.Array,
     group: DeviceGroup | None = None,
     smoothing: float = 0.0,
@@ -181,21 +186,27 @@ def cross_entropy(
 
 
 def _compute_target_losses(
-    logits: jax.Array, targets: jax.Array, group: DeviceGroup | None, smoothing: float
+    logits: Logits, targets: jax.Array, group: DeviceGroup | None, smoothing: float
 ) -> jax.Array:
     """Returns the loss of each target, `[examples, ...]`."""
-    logits = widen_to_fp32(logits)
     if targets.dtype.itemsize < 4:
         targets = targets.astype(jnp.int32)  # class indices could overflow
     shard_width = logits.shape[-1]
     num_classes = shard_width * (1 if group is None else group.size)
     offset = 0 if group is None else group.rank.astype(targets.dtype) * shard_width
-    classes = offset + jnp.arange(shard_width, dtype=targets.dtype)
-    # Use a masked sum, because the gradient of a gather would be a scatter.
-    is_target = classes == targets[..., None]
-    target_logits = jnp.sum(jnp.where(is_target, logits, 0), axis=-1)
+    if isinstance(logits, FactoredLogits):
+        lse, target_logits, logit_sums = logits.reduce(targets - offset)
+        # The normalizer is unchanged if one class stands for all of this device's.
+        logits = lse[..., None]
+    else:
+        logits = widen_to_fp32(logits)
+        classes = offset + jnp.arange(shard_width, dtype=targets.dtype)
+        # Use a masked sum, because the gradient of a gather would be a scatter.
+        is_target = classes == targets[..., None]
+        target_logits = jnp.sum(jnp.where(is_target, logits, 0), axis=-1)
+        logit_sums = jnp.sum(logits, axis=-1)
     if smoothing:
-        mean_logits = jnp.sum(logits, axis=-1) / num_classes
+        mean_logits = logit_sums / num_classes
         target_logits = (1 - smoothing) * target_logits + smoothing * mean_logits
     if group is None:
         losses = jax.nn.logsumexp(logits, axis=-1) - target_logits

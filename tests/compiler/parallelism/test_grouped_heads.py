@@ -8,11 +8,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.parallelism.layers.ring_attention import (
-    QueryResiduals,
+from diamond.compiler.parallelism.layers.blockwise_attention import (
     attend_chunk,
     attend_chunk_vjp,
 )
+from diamond.compiler.parallelism.layers.online_softmax import QueryResiduals
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import Pipeline, Scheme, Sequence, Tensor, Zero
 from diamond.runtime.models.attention import causal_attention

@@ -178,7 +178,7 @@ def test_its_call_gives_the_logits() -> None:
     @jax.jit
     def both(params):
         module = model.merge(params)
-        return module(TOKENS), module.apply_with_routing(TOKENS)[0]
+        return module(TOKENS), apply_with_penalty(model, params, TOKENS)[0]
 
     np.testing.assert_array_equal(*both(params))
 

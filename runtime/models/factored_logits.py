@@ -1,0 +1,143 @@
+"""The logits of long sequences, as a product that is never formed in full.
+
+A cross-entropy needs only three numbers of each token's logits. They are computed for
+one block of tokens at a time, and the backward pass computes each block's logits again.
+Neither loop communicates: with a sharded vocabulary, the loss combines the devices'
+numbers afterwards.
+
+Einsum letters are b: examples, t: tokens, e: width and v: vocabulary.
+"""
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+from jax.custom_derivatives import custom_vjp
+
+from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
+from diamond.compiler.parallelism.layers.token_blocks import (
+    choose_block_size,
+    pad_to_blocks,
+    read_block,
+    write_block,
+)
+
+
+class LogitSums(NamedTuple):
+    """Reductions over the vocabulary, `[examples, tokens]` in at least fp32.
+
+    Attributes:
+        lse: Log-sum-exp of the logits.
+        target: The logit of the target, or 0 if the target is out of range.
+        total: Sum of the logits.
+    """
+
+    lse: jax.Array
+    target: jax.Array
+    total: jax.Array
+
+
+@dataclass(frozen=True, eq=False)
+class FactoredLogits:
+    """Stands for the product of `features` and `kernel`, `[examples, tokens, vocab]`.
+
+    Attributes:
+        features: Inputs of the head, `[examples, tokens, width]`.
+        kernel: `[width, vocab]`, or a tied embedding `[vocab, width]`.
+        vocab_dim: The dim of `kernel` that is the vocabulary.
+
+    Example:
+        >>> logits = FactoredLogits(jnp.ones((1, 2, 3)), jnp.ones((3, 5)), vocab_dim=1)
+        >>> logits.shape, logits.reduce(jnp.array([[4, 5]])).target.tolist()
+        ((1, 2, 5), [[3.0, 0.0]])
+    """
+
+    features: jax.Array
+    kernel: jax.Array
+    vocab_dim: int
+    ndim = 3
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of the product."""
+        return (*self.features.shape[:2], self.kernel.shape[self.vocab_dim])
+
+    def reduce(self, targets: jax.Array) -> LogitSums:
+        """Reduces each token's logits, given its class in `[examples, tokens]`."""
+        num_tokens = targets.shape[1]
+        size = choose_block_size(num_tokens)
+        x, targets = (pad_to_blocks(a, size, 1) for a in (self.features, targets))
+        subscripts = "ev" if self.vocab_dim else "ve"
+        sums = _reduce_blocks(size, subscripts, x, self.kernel, targets)
+        return LogitSums(*(a[:, :num_tokens] for a in sums))
+
+
+Logits = jax.Array | FactoredLogits
+
+
+@partial(custom_vjp, nondiff_argnums=(0, 1))
+def _reduce_blocks(
+    size: int, subscripts: str, x: jax.Array, kernel: jax.Array, targets: jax.Array
+) -> LogitSums:
+    """Reduces whole blocks of `size` tokens. `subscripts` names the kernel's dims."""
+    return _forward(size, subscripts, x, kernel, targets)[0]
+
+
+def _forward(
+    size: int, subscripts: str, x: jax.Array, kernel: jax.Array, targets: jax.Array
+) -> tuple[LogitSums, tuple[jax.Array, ...]]:
+    def reduce_block(index: jax.Array) -> LogitSums:
+        block, classes = (read_block(a, index, size, 1) for a in (x, targets))
+        logits = _einsum(f"bte,{subscripts}->btv", block, kernel)
+        target_logits = jnp.where(_mark_targets(logits, classes), logits, 0)
+        lse = jax.nn.logsumexp(logits, axis=-1)
+        return LogitSums(lse, target_logits.sum(-1), logits.sum(-1))
+
+    stacks = jax.lax.map(reduce_block, jnp.arange(targets.shape[1] // size))
+    sums = LogitSums(*(a.swapaxes(0, 1).reshape(targets.shape) for a in stacks))
+    # ZeRO-3 rematerializes the whole loss. The name lets its policy save the results
+    # instead of running the loop again.
+    sums = checkpoint_name(sums, COLLECTIVE_OUTPUT)
+    return sums, (x, kernel, targets, sums.lse)
+
+
+def _backward(
+    size: int, subscripts: str, residuals: tuple[jax.Array, ...], d_sums: LogitSums
+) -> tuple[jax.Array, jax.Array, None]:
+    x, kernel, targets, lse = residuals
+
+    def add_block(grads: tuple[jax.Array, jax.Array], index: jax.Array) -> Any:
+        dx, d_kernel = grads
+        block, classes = (read_block(a, index, size, 1) for a in (x, targets))
+        block_lse, d_lse, d_target, d_total = (
+            read_block(a, index, size, 1)[..., None] for a in (lse, *d_sums)
+        )
+        logits = _einsum(f"bte,{subscripts}->btv", block, kernel)
+        d_logits = d_lse * jnp.exp(logits - block_lse) + d_total
+        d_logits += jnp.where(_mark_targets(logits, classes), d_target, 0)
+        # As in `fp32_einsum`, the products run in the precision of their operands.
+        d_logits = d_logits.astype(x.dtype)
+        d_block = jnp.einsum(f"btv,{subscripts}->bte", d_logits, kernel)
+        d_kernel += _einsum(f"bte,btv->{subscripts}", block, d_logits)
+        return (write_block(dx, d_block, index, 1), d_kernel), None
+
+    # The kernel's gradient is a sum over tokens, which needs fp32.
+    zeros = jnp.zeros_like(x), jnp.zeros_like(kernel, lse.dtype)
+    indices = jnp.arange(targets.shape[1] // size)
+    (dx, d_kernel), _ = jax.lax.scan(add_block, zeros, indices)
+    return dx, d_kernel.astype(kernel.dtype), None
+
+
+_reduce_blocks.defvjp(_forward, _backward)
+
+
+def _mark_targets(logits: jax.Array, classes: jax.Array) -> jax.Array:
+    return jnp.arange(logits.shape[-1], dtype=classes.dtype) == classes[..., None]
+
+
+def _einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
+    dtype = jnp.promote_types(a.dtype, jnp.float32)
+    return jnp.einsum(subscripts, a, b, preferred_element_type=dtype)
