@@ -119,19 +119,29 @@ def count_scan_operands(params: Mapping[str, Any]) -> tuple[int, int]:
     return len(consts), len(carry)
 
 
-def get_compiler_options() -> dict[str, Any]:
-    """Returns the XLA options for compiling a training step on the default backend."""
-    if jax.default_backend() == "cpu":
+def get_compiler_options(mesh: Mesh | AbstractMesh | None = None) -> dict[str, Any]:
+    """Returns XLA's options for a training step, by default on the default backend."""
+    device = mesh.devices.flat[0] if isinstance(mesh, Mesh) else jax.devices()[0]
+    if device.platform == "cpu":
         # In JAX 0.10.2 (not 0.12), the first pass removes the barriers around
         # rematerialized code. CSE then undoes the rematerialization, so gathered
         # parameters and activations stay in memory. The second pass crashes the process
         # when it hoists a tiny microbatch loop that contains a barrier.
         disabled_passes = "cse_barrier_expander,small-while-loop-hoisting"
         return {"xla_disable_hlo_passes": disabled_passes}
-    if jax.default_backend() == "gpu":
-        # Start collectives early and await them late, which is not XLA's default.
+    if device.platform != "gpu":
+        return {}
+    # Start collectives early and await them late, which is not XLA's default.
+    if device.client.runtime_type != "compile_only_runtime":
         return LATENCY_HIDING
-    return {}
+    # Choosing kernels by their speed needs the device.
+    return LATENCY_HIDING | {"xla_gpu_autotune_level": 0}
+
+
+def is_traced_for_cpu() -> bool:
+    """Returns whether the enclosing `shard_map`, or else JAX's default, is on CPUs."""
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    return (jax.default_backend() if device is None else device.device_kind) == "cpu"
 
 
 def use_fp32_products(platform: str, precision: str) -> None:

@@ -61,7 +61,7 @@ def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
             yield _build_block(word, build_body(term), label=tree.Name(term_name(term)))
     if with_defaults or scheme.train != Train():
         yield _build_block("train", build_body(scheme.train))
-    if scheme.hardware or scheme.interruptions:
+    if scheme.hardware or scheme.interruptions or scheme.device:
         yield _build_block("hardware", _build_hardware(scheme, with_defaults))
     if scheme.mesh:
         axes = [
@@ -90,12 +90,12 @@ def _build_body(term: object, with_defaults: bool) -> list[tree.Setting]:
 
 
 def _build_hardware(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:
-    """Yields the `link` statements, followed by the failure model."""
+    """Yields the `link` statements, followed by the settings."""
     for link in scheme.hardware:
         # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
         values = tuple(setting.value for setting in _build_body(link, with_defaults))
         yield tree.LinkSetting(tree.Name(link.axis), values)
-    yield from build_settings(Hardware(scheme.interruptions))
+    yield from build_settings(Hardware(scheme.interruptions, scheme.device))
 
 
 def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:

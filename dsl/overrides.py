@@ -38,7 +38,7 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse_statement
 from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, BlockForm, find_block_form
-from diamond.dsl.vocabulary.hardware import Hardware
+from diamond.dsl.vocabulary.hardware import ACCELERATORS, Hardware
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
 from diamond.dsl.vocabulary.tables import find_argument
 
@@ -103,7 +103,9 @@ def _parse_values(
     # The grammar only accepts statements, so wrap the value in one. Only a `link`
     # statement takes comma-separated values.
     is_in_hardware = len(path) == 2 and path[0].text == "hardware"
-    is_link = is_in_hardware and not find_field(Hardware, path[1].text)
+    is_link = is_in_hardware and (
+        not find_field(Hardware, path[1].text) or stripped[0].isdigit()
+    )
     prefix, suffix = ("hardware { link it = ", " }") if is_link else ("let it = ", "")
     statement, errors = parse_statement(
         text.rstrip() + suffix, prefix, start, source_kind="override"
@@ -195,6 +197,12 @@ def _set_statement(
     """Edits the statement named by `path[0]`. The rest selects a part of its value."""
     key, *rest = path
     statements = {get_statement_key(node): node for node in reversed(block.statements)}
+    if key.text == "device" and form.body == "links":
+        # An axis may be called `device` too, and then the value tells which is meant.
+        is_kind = isinstance(values[0], tree.Name) and values[0].text in ACCELERATORS
+        kind = tree.Setting if is_kind else tree.LinkSetting
+        nodes = {get_statement_key(node): node for node in block.select(kind)}
+        statements = nodes if is_kind else statements | nodes
     old = statements.get(key.text)
     field = find_setting_field(block, key.text)
     family = field.spec.family if field else None

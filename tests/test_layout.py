@@ -63,6 +63,7 @@ ROOMS = {
         "reference",
         "tasks",
         "devices",
+        "targets",
         "processes",
         "checkpoints",
         "weights",

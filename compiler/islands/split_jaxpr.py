@@ -211,7 +211,7 @@ class SplitJaxpr:
             out_specs=tuple(result_specs),
             check_vma=False,
         )
-        options = get_compiler_options()
+        options = get_compiler_options(self._mesh)
         return jax.jit(mapped, donate_argnums=donate_argnums, compiler_options=options)
 
 

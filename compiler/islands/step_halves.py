@@ -124,7 +124,7 @@ class StepHalves:
             # An automatically partitioned loss has no explicit collectives to split at.
             gradient_fn = jax.jit(
                 make_partitioned_gradient(context, context.partition, exchanges),
-                compiler_options=get_compiler_options(),
+                compiler_options=get_compiler_options(context.mesh),
             )
             # The trailing None stands for the non-parameter variables.
             return lambda args, rank, communicate: (*gradient_fn(*args), None)

@@ -126,7 +126,7 @@ class Executables:
     def compile_step(self, due: DueExchanges) -> jax.stages.Compiled:
         """Returns the cached executable of a step, compiling it on first use."""
         if due not in self._compiled_steps:
-            self._compiled_steps[due] = compile_traced(self.trace_step(due))
+            self._compiled_steps[due] = compile_traced(self.trace_step(due), self._mesh)
         return self._compiled_steps[due]
 
     def trace_step(self, due: DueExchanges) -> jax.stages.Traced:
@@ -170,10 +170,10 @@ def _jit_initializer(
     return lambda key: jax.device_put(sample(key), shardings)
 
 
-def compile_traced(traced: jax.stages.Traced) -> jax.stages.Compiled:
+def compile_traced(traced: jax.stages.Traced, mesh: Mesh) -> jax.stages.Compiled:
     """Lowers and compiles a traced step with Diamond's compiler options."""
     lowered: jax.stages.Lowered = traced.lower()
-    return lowered.compile(compiler_options=get_compiler_options())
+    return lowered.compile(compiler_options=get_compiler_options(mesh))
 
 
 def add_shardings(shapes: Any, specs: Any, mesh: Mesh) -> Any:

@@ -11,12 +11,14 @@ anomaly, which matches no prediction and therefore fails certification.
 import math
 import re
 from collections import defaultdict
+from collections.abc import Iterator
 from fractions import Fraction
 from typing import NamedTuple
 
 from diamond.compiler.plan import Message, Pairs
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
 from diamond.compiler.program import hlo_groups
+from diamond.compiler.program.hlo_loops import Module
 
 _OPCODES = (
     "all-reduce",
@@ -37,7 +39,8 @@ _COLLECTIVE = re.compile(
 _ARRAY = re.compile(r"\b([a-z]+[0-9]+[a-z0-9]*|pred)\[([0-9,]*)\]")  # f32[8,4]
 _COMPUTATION = re.compile(r"^(?:ENTRY )?%?(?P<name>[\w.\-]+) \(.*\{$")
 _CALLEES = re.compile(r"(\w+)=\{?(%[\w.\-]+(?:, ?%[\w.\-]+)*)\}?")  # body=%region_1
-_TRIP_COUNT = re.compile(r'"known_trip_count":\{"n":"([0-9]+)"')
+_REDUCER = re.compile(r"to_apply=%([\w.\-]+)")
+_CHAIN = re.compile(r'chain_id="([0-9]+)"')
 _BRANCH_ATTRIBUTES = {"branch_computations", "true_computation", "false_computation"}
 
 # Anomalies, worded as prefixes of an axis name for error messages.
@@ -108,31 +111,62 @@ def read_collectives(text: str, axis_sizes: dict[str, int]) -> tuple[Collective,
         >>> collective.axes, collective.messages[0].elements
         (('chip',), 8)
     """
-    # Collect the instructions and the call graph in one pass.
-    instructions: list[tuple[str, Collective]] = []
-    graph: CallGraph = defaultdict(list)
+    computations: dict[str, list[str]] = defaultdict(list)
     computation = ""
     for line in text.splitlines():
         if header := _COMPUTATION.match(line):
             computation = header["name"]
-        # Most of the thousands of lines are irrelevant, and substring tests rule them
-        # out much faster than the regular expressions would.
-        if "=%" in line or "={%" in line:
-            _record_calls(graph, computation, line)
-        has_opcode = any(opcode in line for opcode in _OPCODES)
-        collective = _parse_collective(line, axis_sizes) if has_opcode else None
-        if collective is not None:
-            instructions.append((computation, collective))
-    return tuple(_add_run_count(c, name, graph) for name, c in instructions)
+        computations[computation].append(line)
+    module = Module(computations)
+    instructions: list[tuple[str, Collective]] = []
+    graph: CallGraph = defaultdict(list)
+    for computation, lines in computations.items():
+        for line in lines:
+            # Most of the thousands of lines are irrelevant, and substring tests rule
+            # them out much faster than the regular expressions would.
+            if "=%" in line or "={%" in line:
+                _record_calls(graph, module, computation, line)
+            has_opcode = any(opcode in line for opcode in _OPCODES)
+            collective = _parse_collective(line, axis_sizes) if has_opcode else None
+            if collective is not None:
+                instructions.append((computation, _add_scope(collective, module)))
+    return tuple(
+        _add_run_count(collective, name, graph)
+        for name, collective in _join_chains(instructions, graph)
+    )
 
 
-def _record_calls(graph: CallGraph, caller: str, line: str) -> None:
+def _add_scope(collective: Collective, module: Module) -> Collective:
+    """Names an all-reduce that XLA has joined from several, by its reducer."""
+    reducer = _REDUCER.search(collective.line)
+    if collective.scope is not None or reducer is None:
+        return collective
+    # If the parts belong to several exchanges, all count for one, and the check fails.
+    root = module.read(reducer[1], None)
+    return collective._replace(scope=root and parse_innermost_scope(root.line))
+
+
+def _join_chains(
+    instructions: list[tuple[str, Collective]], graph: CallGraph
+) -> Iterator[tuple[str, Collective]]:
+    """Yields a transfer once that a TPU repeats in each fusion that runs beside it."""
+    seen = set()
+    for computation, collective in instructions:
+        if chain := _CHAIN.search(collective.line):
+            callers = tuple(call.caller for call in graph.get(computation, ()))
+            link = (chain[1], callers, collective._replace(line=""))
+            if link in seen:
+                continue
+            seen.add(link)
+        yield computation, collective
+
+
+def _record_calls(graph: CallGraph, module: Module, caller: str, line: str) -> None:
     """Adds an edge to `graph` for each computation that an instruction calls."""
     for attribute, callees in _CALLEES.findall(line):
         num_runs: int | None = 1
         if attribute == "body":
-            trip_count = _TRIP_COUNT.search(line)
-            num_runs = int(trip_count[1]) if trip_count else None
+            num_runs = module.count_trips(caller, line)
         elif attribute == "condition":
             num_runs = None  # Only a loop's body is counted, never its condition.
         call = _CallSite(caller, num_runs, is_branch=attribute in _BRANCH_ATTRIBUTES)

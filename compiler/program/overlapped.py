@@ -186,11 +186,13 @@ class OverlappedExecutables(Executables):
         """Compiles the parts of a step, each for the outputs of the one before."""
         state, twin_state = self._detach_twin_state(self.arrays)
         gradient = compile_traced(
-            self._step.make_gradient_part(due).trace(state, self.batch)
+            self._step.make_gradient_part(due).trace(state, self.batch), self._mesh
         )
         partial, _ = gradient.out_info
         args = state, partial, self._select_due_means(due, twin_state)
-        update = compile_traced(self._step.make_update_part(due).trace(*args))
+        update = compile_traced(
+            self._step.make_update_part(due).trace(*args), self._mesh
+        )
         _, sent = update.out_info
         means = []
         for name, pattern in self._step.select_sent(due, "gradients").items():
@@ -208,5 +210,5 @@ class OverlappedExecutables(Executables):
             mixer_state = self.arrays.mixers[self._step.exchanges[name].mixer_key]
             part = self._twin_step.make_mean_part(name, pattern)
             traced = part.trace(values, mixer_state, self._token)
-            self._compiled_means[key] = compile_traced(traced)
+            self._compiled_means[key] = compile_traced(traced, self._twin_mesh)
         return self._compiled_means[key]

@@ -18,7 +18,7 @@ import optax
 
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
-from diamond.compiler.step.mean import Mean
+from diamond.compiler.step.mean import Mean as Mean
 
 Params = Any
 Batch = Mapping[str, jax.Array]

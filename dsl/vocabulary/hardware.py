@@ -1,13 +1,37 @@
-"""The failure model in the `hardware` block, e.g. for preemptible machines.
+"""The settings of the `hardware` block: the kind of device, and how hosts fail.
 
-    hardware { interruptions = hosts(every = 6 h, absence = 5 min) }
+    hardware { device = h100; interruptions = hosts(every = 6 h, absence = 5 min) }
 
-`diamondc explain` uses it to estimate the training time lost to failures. It does not
-inject failures. In Python, times are given in seconds.
+`diamondc explain` uses them to say whether a run fits, and to estimate the training
+time lost to failures. Neither changes the training. In Python, times are in seconds.
 """
+
+from typing import NamedTuple
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
+
+
+class Accelerator(NamedTuple):
+    """A kind of device, with figures from its maker's data sheet.
+
+    Attributes:
+        platform: `"gpu"` or `"tpu"`, as JAX calls it.
+        kind: A part of the name that JAX reports for it.
+        memory: Bytes that a program can use, which is less than the device has.
+    """
+
+    platform: str
+    kind: str
+    memory: int
+
+
+ACCELERATORS = {
+    "a100": Accelerator("gpu", "A100", 79 * 2**30),
+    "h100": Accelerator("gpu", "H100", 79 * 2**30),
+    "v5e": Accelerator("tpu", "TPU v5 lite", int(15.75 * 2**30)),
+    "v6e": Accelerator("tpu", "TPU v6 lite", int(31.25 * 2**30)),
+}
 
 
 @record
@@ -36,4 +60,10 @@ class Hardware(Term):
         "failure model for the cost estimates of `explain`; does not affect training",
         default=None,
         family="interruptions",
+    )
+    device: str | None = arg(
+        "the kind of device for which `explain --certify` and `compile` compile; a run "
+        "uses the devices that it finds",
+        default=None,
+        choices=tuple(ACCELERATORS),
     )

@@ -22,7 +22,7 @@ from diamond.dsl.vocabulary.consistency import Consistency as Consistency
 from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.data import Data
-from diamond.dsl.vocabulary.hardware import Hosts
+from diamond.dsl.vocabulary.hardware import Hardware, Hosts
 from diamond.dsl.vocabulary.models import Model
 from diamond.dsl.vocabulary.parallelism import Strategy
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
@@ -150,6 +150,7 @@ class Scheme:
         shards: Logical names of parameter dims, for tensor parallelism.
         policy: Limits on the traffic between sites, if any.
         interruptions: Host failure model for cost estimates, if any.
+        device: The kind of accelerator that the scheme is meant for, if any.
 
     Raises:
         ValueError: If `name` is not a valid identifier.
@@ -173,6 +174,7 @@ class Scheme:
     shards: tuple[Shard, ...] = ()
     policy: Policy | None = None
     interruptions: Hosts | None = None
+    device: str | None = None
 
     def __post_init__(self) -> None:
         violation = find_name_violation(self.name)
@@ -190,6 +192,7 @@ class Scheme:
             # `matches_hint` looks inside schedules, but no field here may be scheduled.
             if isinstance(value, Scheduled) or not matches_hint(value, field.type):
                 raise TypeError(f"`{field.name}` of a scheme must be {expected}")
+        Hardware(device=self.device)  # Checks the name.
 
 
 def drop_plugins(scheme: Scheme) -> Scheme:

@@ -58,7 +58,8 @@ def explain(
 
     Shows the mesh and the role of each axis, the equations of a step, the bytes sent
     over each axis, the memory per device, and parameter and operation counts. If
-    `hardware` declares `interruptions`, also shows the cost of losing a host.
+    `hardware` declares `interruptions`, also shows the cost of losing a host. If it
+    names a `device`, says whether the run fits, and --certify compiles for that device.
 
     Given a diagnostic code such as D021, shows its meaning and how to fix it.
     """
@@ -71,12 +72,15 @@ def explain(
 
     # Import JAX only after the scheme has loaded, so that errors appear immediately.
     with freeze_imports():
+        from diamond.dsl.vocabulary.hardware import ACCELERATORS
+        from diamond.runtime import targets
         from diamond.runtime.data.dataset import pass_warnings
         from diamond.runtime.data.open_scheme import open_present_sites
         from diamond.runtime.failures import wrap_value_errors
         from diamond.runtime.training.session import open_session
 
     certify = certify or num_devices is not None
+    device = scheme.device if certify and num_devices is None else None
     warn = pass_warnings(print_note)
     with wrap_value_errors():
         # In federated training, this machine may have the files of only some sites.
@@ -84,22 +88,30 @@ def explain(
     session = open_session(
         scheme,
         Path(file).parent,
-        engine="mesh" if certify else None,
+        engine="mesh" if certify and not device else None,
         num_devices=num_devices,
-        force_virtual=num_devices is not None,
+        # JAX would check a GPU's libraries, which compiling for one does not need.
+        force_virtual=num_devices is not None or device is not None,
         user_data=local_data,
         note=warn,
     )
     # The plan is built on first access and can still reject the scheme, so its errors
     # need source locations too.
     with source_map.locate_errors():
+        num_bytes = targets.count_compiled_bytes(session.program) if device else 0
         certificate = session.certify() if certify else None
         if output_format == "json":
-            print_json(_build_json_report(session, certificate))
+            report = _build_json_report(session, certificate)
+            if device:
+                fits = num_bytes <= ACCELERATORS[device].memory
+                report["device"] = {"name": device, "bytes": num_bytes, "fits": fits}
+            print_json(report)
             return
         click.echo(session.explain())
     if certificate:
         click.echo(f"\n{certificate}")
+    if device:
+        click.echo(targets.describe_fit(device, num_bytes, "compiled, not run"))
     if session.student:
         click.echo(f"\n{session.student.explain()}")
 

@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
@@ -130,7 +131,7 @@ class Dense(nnx.Module):
         # XLA's CPU backend computes the weight gradient over twice as fast in 2D.
         x = x.reshape(-1, fan_in)
         kernel = self.kernel[...].reshape(fan_in, -1)
-        if fan_in > kernel.shape[1] and jax.default_backend() == "cpu":
+        if fan_in > kernel.shape[1] and is_traced_for_cpu():
             kernel = transpose_gradient(kernel)
         y = fp32_einsum("ij,jk->ik", x, kernel) if self.fp32_output else x @ kernel
         if self.adapter is not None:

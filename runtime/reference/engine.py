@@ -21,8 +21,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.mean import Mean
-from diamond.compiler.step.task import PREDICTED, Task
+from diamond.compiler.step.task import PREDICTED, Mean, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.reference import (
     batches,

@@ -18,8 +18,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.mean import Mean
-from diamond.compiler.step.task import Task, split_aux
+from diamond.compiler.step.task import Mean, Task, split_aux
 from diamond.runtime.reference.batches import Batch
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Tree

@@ -28,6 +28,7 @@ from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.progress import Progress
 from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.targets import describe_mismatch
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training import preflight
 from diamond.runtime.training.daily_limit import enforce_policy
@@ -127,6 +128,10 @@ def run_session(
         if session.engine == "mesh":
             engine = session.program
             count_bytes = make_byte_counter(session.plan)
+            if scheme.device and (
+                other := describe_mismatch(scheme.device, engine.mesh.devices.flat)
+            ):
+                progress.note(other)
             if engine.executables.overlapped:
                 axes = join_words(engine.executables.overlapped, "and")
                 progress.note(f"exchanges over {axes} overlap with the next steps")

@@ -20,6 +20,7 @@ from diamond.compiler.islands.wire_format import describe_pushes
 from diamond.compiler.passes.run_passes import verify_tensors
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
+from diamond.compiler.plan.plan import ON_HOST
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certify import Certificate, CertificateError
 from diamond.compiler.program.estimates import add_activation_memory, add_flops
@@ -35,7 +36,7 @@ from diamond.compiler.step.task import Task
 from diamond.dsl.legality.sites import find_site_axis
 from diamond.dsl.vocabulary import Epochs, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.runtime import devices
+from diamond.runtime import devices, targets
 from diamond.runtime.checkpoints.identity import describe_settings
 from diamond.runtime.data import Dataset, format_1
 from diamond.runtime.data.dataset import LogFn, no_log
@@ -82,7 +83,8 @@ class Session:
         data: The training and held-out examples.
         task: The model, loss and optimizer.
         peers: The process group.
-        engine: `"mesh"` or `"reference"`, or None if the session is only planned.
+        engine: `"mesh"` or `"reference"`, or None if the session is only planned, or
+            compiled for the scheme's `device`.
         has_twins: Whether each CPU device has a second, "twin" device that runs
             collectives concurrently with later steps.
         student: Session of the student model if an ensemble is distilled, or None.
@@ -119,7 +121,11 @@ class Session:
     def explain(self) -> str:
         """Returns the report printed by `diamondc explain`."""
         shapes = self.data.example_shapes()
-        sections = [explain(add_flops(self.estimate_activations(), self.task, shapes))]
+        plan = add_flops(self.estimate_activations(), self.task, shapes)
+        sections = [explain(plan)]
+        if self.scheme.device is not None:
+            size = sum(item.bytes for item in plan.memory if item.name != ON_HOST)
+            sections.append(targets.describe_fit(self.scheme.device, size, "estimated"))
         if self.scheme.interruptions is not None:
             sections.append(describe_interruptions(self.scheme))
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
@@ -139,6 +145,9 @@ class Session:
     @cached_property
     def program(self) -> Program:
         """The compiled program. All processes must first read this together."""
+        if self.engine is None and self.scheme.device is not None:
+            shapes = self.data.example_shapes()
+            return targets.compile_for_target(self.scheme, self.task, shapes)
         mesh_devices = self.list_devices(with_twins=self.has_twins)
         with wrap_value_errors():
             # Twins are requested before planning and only granted on CPU. Discard them

@@ -190,3 +190,54 @@ def test_a_collective_in_a_loop_of_known_length_is_counted() -> None:
     text = LOOP.replace("body=%body.1", f"body=%body.1, {known}")
     times = {each.axes: each.num_runs for each in read_collectives(text, AXES)}
     assert times == {("chip",): 5, ("site",): 1}
+
+
+SCAN = f"""\
+%test (t: (s32[], f32[8])) -> pred[] {{
+  %t = (s32[], f32[8]) parameter(0)
+  %i = s32[] get-tuple-element(%t), index=0
+  %n = s32[]{{:T(128)}} constant(5)
+  ROOT %lt = pred[] compare(%i, %n), direction=LT
+}}
+%body (b: (s32[], f32[8])) -> (s32[], f32[8]) {{
+  %b = (s32[], f32[8]) parameter(0)
+  %j = s32[] get-tuple-element(%b), index=0
+  %one = s32[] constant(1)
+  %next = s32[] add(%j, %one)
+  %r = f32[8] all-reduce(%x), {CHIP}
+  ROOT %out = (s32[], f32[8]) tuple(%next, %r)
+}}
+ENTRY %main (p: f32[8]) -> f32[8] {{
+  %two = s32[] constant(2)
+  %start = s32[] copy(%two)
+  %in = (s32[], f32[8]) tuple(%start, %p)
+  %w = (s32[], f32[8]) while(%in), condition=%test, body=%body
+}}
+"""
+
+
+def test_a_loop_without_a_trip_count_is_counted_only_by_a_plain_counter() -> None:
+    [found] = read_collectives(SCAN, AXES)
+    assert (found.num_runs, found.is_counted) == (3, True)
+    for old, new in (
+        ("constant(1)", "constant(2)"),
+        ("=LT", "=LE"),
+        ("(%two)", "(%p)"),
+    ):
+        [found] = read_collectives(SCAN.replace(old, new), AXES)
+        assert not found.is_counted
+
+
+def test_the_links_of_a_chain_are_one_transfer() -> None:
+    line = f'%g = f32[8] all-gather(%p), {CHIP}, frontend_attributes={{chain_id="0"}}'
+    text = "\n".join([line, line, line.replace('"0"', '"1"')])
+    assert len(read_collectives(text, AXES)) == 2
+
+
+def test_a_joined_all_reduce_is_named_by_its_reducer() -> None:
+    text = (
+        f"%sum (a: f32[]) -> f32[] {{\n  ROOT %s = f32[] add(%a, %a), {META}\n}}\n"
+        f"ENTRY %main () -> f32[8] {{\n  %r = f32[8] all-reduce-start(%p), {CHIP}, "
+        "to_apply=%sum\n}"
+    )
+    assert [found.scope for found in read_collectives(text, AXES)] == ["chip.gradients"]

@@ -1,0 +1,193 @@
+"""Devices that this machine does not have, for which a program can only be compiled.
+
+XLA's compilers for GPUs and TPUs run without their hardware, given a description of it.
+They give the optimized program with its collectives and its memory. Nothing is run.
+"""
+
+import importlib.util
+import math
+import os
+from collections.abc import Iterable
+from typing import Any
+
+import jax
+from jax.experimental import topologies
+
+from diamond.compiler.plan.plan import list_step_variants
+from diamond.compiler.program.build import build_program
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.task import BatchShapes, Task
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.hardware import ACCELERATORS
+from diamond.runtime.failures import (
+    OUT_OF_MEMORY_ADVICE,
+    SetupError,
+    format_reason,
+    is_out_of_memory,
+    wrap_value_errors,
+)
+
+GPUS_PER_HOST = 8
+MAX_SLICE = 256  # chips in a pod of v5e or v6e
+# The share of a GPU's memory that JAX takes by default.
+DEFAULT_GPU_FRACTION = 0.75
+# What XLA needs to know of a GPU, for the SXM boards with 80 GB.
+_GPU_FIELDS = {
+    "a100": {
+        "cuda_compute_capability": "{ major: 8 }",
+        "core_count": 108,
+        "fpus_per_core": 64,
+        "clock_rate_ghz": 1.41,
+        "memory_bandwidth": 2_039 * 10**9,
+        "l2_cache_size": 40 * 2**20,
+        "shared_memory_per_core": 164 * 2**10,
+        "shared_memory_per_block_optin": 163 * 2**10,
+    },
+    "h100": {
+        "cuda_compute_capability": "{ major: 9 }",
+        "core_count": 132,
+        "fpus_per_core": 128,
+        "clock_rate_ghz": 1.98,
+        "memory_bandwidth": 3_352 * 10**9,
+        "l2_cache_size": 50 * 2**20,
+        "shared_memory_per_core": 228 * 2**10,
+        "shared_memory_per_block_optin": 227 * 2**10,
+    },
+}
+_CUDA_FIELDS = {
+    "threads_per_warp": 32,
+    "threads_per_block_limit": 1024,
+    "threads_per_core_limit": 2048,
+    "shared_memory_per_block": 48 * 2**10,
+    "registers_per_block_limit": 2**16,
+    "registers_per_core_limit": 2**16,
+    "block_dim_limit_x": 2**31 - 1,
+    "block_dim_limit_y": 2**16 - 1,
+    "block_dim_limit_z": 2**16 - 1,
+}
+# For each platform, the extra that has its compiler, and modules that it may bring.
+_COMPILERS = {
+    "gpu": ("cuda-compiler", ("jax_cuda12_plugin", "jax_cuda13_plugin")),
+    "tpu": ("tpu", ("libtpu",)),
+}
+
+
+def describe_devices(name: str, num_devices: int) -> list[jax.Device]:
+    """Returns devices to compile for, which hold no arrays and run nothing.
+
+    Args:
+        name: A key of `ACCELERATORS`.
+        num_devices: Size of the mesh.
+
+    Raises:
+        SetupError: If the device's compiler is not installed, or does not start.
+    """
+    platform = ACCELERATORS[name].platform
+    extra, modules = _COMPILERS[platform]
+    pinned = "jax-cuda12-plugin" if platform == "gpu" else "jax"
+    install = f"`pip install 'diamondc[{extra}]' {pinned}=={jax.__version__}`"
+    if not any(map(importlib.util.find_spec, modules)):
+        raise SetupError(
+            f"compiling for `{name}` needs XLA's {platform.upper()} compiler: install "
+            f"it with {install}, or compile for the CPU with --devices {num_devices}"
+        )
+    jax.devices()  # This loads the plugins.
+    describe = _describe_gpus if platform == "gpu" else _describe_tpus
+    try:
+        return describe(name, num_devices)[:num_devices]
+    except (RuntimeError, NotImplementedError) as error:
+        raise SetupError(
+            f"XLA's compiler for `{name}` does not start: {format_reason(error)}; "
+            f"install the one that fits JAX with {install}"
+        ) from error
+
+
+def _describe_gpus(name: str, num_devices: int) -> list[jax.Device]:
+    fields = _CUDA_FIELDS | _GPU_FIELDS[name]
+    fields["device_memory_size"] = ACCELERATORS[name].memory
+    info = " ".join(f"{key}: {value}" for key, value in fields.items())
+    per_host = min(num_devices, GPUS_PER_HOST)
+    topology = topologies.get_topology_desc(
+        name,
+        "cuda",
+        target_config=f'gpu_device_info {{ {info} }} platform_name: "CUDA" '
+        f'device_description_str: "{ACCELERATORS[name].kind}"',
+        topology=f"1x{math.ceil(num_devices / per_host)}x{per_host}",
+    )
+    return list(topology.devices)
+
+
+def _describe_tpus(name: str, num_devices: int) -> list[jax.Device]:
+    # Without these, libtpu would ask a cloud's metadata server about this machine.
+    os.environ.setdefault("TPU_SKIP_MDS_QUERY", "1")
+    os.environ.setdefault("TPU_WORKER_HOSTNAMES", "localhost")
+    os.environ.setdefault("TPU_WORKER_ID", "0")
+    os.environ.setdefault("TPU_ACCELERATOR_TYPE", "v5litepod-8")
+    # Slices have 4, 8, 16, ... chips, in a square or twice as long as wide.
+    exponent = math.ceil(math.log2(min(max(num_devices, 4), MAX_SLICE)))
+    shape = f"{2 ** (exponent // 2)}x{2 ** (exponent - exponent // 2)}"
+    num_slices = math.ceil(num_devices / MAX_SLICE)
+    options = {"num_slices": num_slices} if num_slices > 1 else {}
+    return list(
+        topologies.get_topology_desc(f"{name}:{shape}", "tpu", **options).devices
+    )
+
+
+def compile_for_target(scheme: Scheme, task: Task, shapes: BatchShapes) -> Program:
+    """Builds the program for the scheme's `device`. Its steps cannot be run."""
+    assert scheme.device is not None
+    devices = describe_devices(scheme.device, math.prod(a.size for a in scheme.mesh))
+    with wrap_value_errors():
+        return build_program(scheme, task, shapes, devices)
+
+
+def count_compiled_bytes(program: Program) -> int:
+    """Returns the most memory that any step needs on a device, by its compiler.
+
+    Raises:
+        SetupError: If the compiler refuses a step for its size, as that for TPUs does.
+    """
+    try:
+        sizes: list[Any] = [
+            part.memory_analysis()
+            for due in list_step_variants(program.plan)
+            for part in program.executables.compile_step_parts(due)
+        ]
+    except Exception as error:
+        if not is_out_of_memory(error):
+            raise
+        raise SetupError(
+            f"does not fit on {program.scheme.device}: {format_reason(error)}; "
+            f"{OUT_OF_MEMORY_ADVICE}"
+        ) from error
+    return max(int(m.argument_size_in_bytes + m.temp_size_in_bytes) for m in sizes)
+
+
+def describe_fit(name: str, num_bytes: int, method: str) -> str:
+    """Says whether so many bytes fit on a device, and how they were determined.
+
+    Example:
+        >>> describe_fit("v5e", 20 * 2**30, "estimated").splitlines()[0]
+        'does not fit on v5e: 20 GiB of 15.8 GiB per device (estimated)'
+    """
+    device = ACCELERATORS[name]
+    verdict = "fits" if num_bytes <= device.memory else "does not fit"
+    sizes = f"{format_bytes(num_bytes)} of {format_bytes(device.memory)}"
+    lines = [f"{verdict} on {name}: {sizes} per device ({method})"]
+    if num_bytes > device.memory:
+        lines.append(f"  {OUT_OF_MEMORY_ADVICE}")
+    elif device.platform == "gpu" and num_bytes > DEFAULT_GPU_FRACTION * device.memory:
+        lines.append(
+            "  JAX takes only three quarters of a GPU's memory, unless you raise "
+            "XLA_PYTHON_CLIENT_MEM_FRACTION"
+        )
+    return "\n".join(lines)
+
+
+def describe_mismatch(name: str, devices: Iterable[jax.Device]) -> str | None:
+    """Returns a note if a run's devices are not those that its scheme names."""
+    kinds = sorted({device.device_kind for device in devices})
+    if all(ACCELERATORS[name].kind in kind for kind in kinds):
+        return None
+    return f"the scheme names `device = {name}`, but this run uses {', '.join(kinds)}"

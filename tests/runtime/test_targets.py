@@ -1,0 +1,38 @@
+"""A scheme names a device that this machine does not have."""
+
+import importlib.util
+
+import jax
+import pytest
+
+import diamond
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.load import load_text
+from diamond.runtime import targets
+from diamond.runtime.failures import SetupError
+
+
+def test_the_device_is_stored_and_set_even_beside_an_axis_of_that_name(tmp_path):
+    path = tmp_path / "a.diamond"
+    path.write_text(
+        "model mlp { }\ndata digits { }\nmesh { device = 2 }\n"
+        "replicas over device { }\nhardware { link device = 1 Gbit/s }\n"
+    )
+    scheme = diamond.load(path, "hardware.device=2 Gbit/s, 1 ms")
+    assert (scheme.device, scheme.hardware[0].latency) == (None, 0.001)
+    scheme = diamond.load("examples/digits.diamond", "hardware.device=v5e")
+    assert load_text(emit_scheme(scheme))[0].device == "v5e"
+    with pytest.raises(ValueError, match="one of a100, h100, v5e, v6e"):
+        diamond.Scheme("a", device="a10")
+
+
+def test_a_missing_compiler_is_named(monkeypatch):
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
+    with pytest.raises(SetupError, match=r"diamondc\[tpu\].*--devices 8"):
+        targets.describe_devices("v6e", 8)
+
+
+def test_the_verdict_and_other_devices_are_told():
+    assert targets.describe_fit("v5e", 10**9, "estimated").startswith("fits on v5e")
+    assert "MEM_FRACTION" in targets.describe_fit("a100", 70 * 2**30, "estimated")
+    assert targets.describe_mismatch("a100", jax.devices()).endswith("uses cpu")
