@@ -55,8 +55,9 @@ PARTS, STEPS = 20, 10
 LARGE = functools.partial(Net, hidden=300)  # `onebit` does not encode small tensors
 PERCEPTRON = Mlp(width=4, layers=1, norm="batchnorm", dropout=0.2)
 TRANSFORMER = Transformer(layers=1, width=8, heads=2, context=8, dropout=0.2)
-# A bias before a batch norm has only rounding noise for a gradient. With a proximal
-# term, Adam multiplies that by lr * mu / eps at each step, so eps must be larger.
+# A bias before a batch norm has only rounding noise for a gradient. A proximal term
+# or delay compensation feeds it back, and Adam multiplies it by about lr / eps at each
+# step, so eps must be larger.
 DAMPED = Call("adam", (("learning_rate", 0.003), ("eps", 0.01)))
 
 
@@ -136,7 +137,9 @@ def _combine(case: Case) -> Iterator[Scheme]:
         mesh = [Axis(replicas.axis, 2), Axis("part", 2)]
         if isinstance(case.strategy, Ensemble):
             mesh.reverse()
-        if isinstance(getattr(replicas.consistency, "correction", None), Proximal):
+        rule = replicas.consistency
+        has_proximal = isinstance(getattr(rule, "correction", None), Proximal)
+        if has_proximal or getattr(rule, "compensation", None) == "dc":
             exchange = replace(
                 exchange, train=replace(exchange.train, optimizer=DAMPED)
             )
