@@ -1,6 +1,7 @@
 """Steps that are cut up, with means formed beside them: the numbers stay."""
 
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import jax
@@ -143,8 +144,10 @@ def test_twins_are_counted() -> None:
 
 
 def test_xla_knows_what_gpus_are_told(monkeypatch) -> None:
-    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-    options = get_compiler_options()
+    gpu = SimpleNamespace(platform="gpu", client=SimpleNamespace(runtime_type="pjrt"))
+    with monkeypatch.context() as patch:
+        patch.setattr(jax, "devices", lambda: [gpu])
+        options = get_compiler_options()
     monkeypatch.undo()
     assert options == {"xla_gpu_enable_latency_hiding_scheduler": True}
     assert jax.jit(lambda x: x + 1, compiler_options=options)(1.0) == 2
