@@ -73,6 +73,7 @@ ROOMS = {
         "training",
         "inference",
         "islands",
+        "federation",
         "cli",
     ),
 }

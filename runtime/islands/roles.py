@@ -21,6 +21,7 @@ from diamond.runtime.islands.check import find_group_problem
 from diamond.runtime.islands.coordination import Coordinator, LogEventFn
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
+from diamond.runtime.islands.rounds.duties import SharedDuties
 from diamond.runtime.islands.rounds.member import RoundMember
 from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.islands.server.coordinator import ServerCoordinator
@@ -90,4 +91,8 @@ def compile_member(
         if survivors and not find_group_problem(scheme, len(survivors)):
             groups.append(survivors)
         island.warm_up(job.read_shard(0), groups)
-    return lambda current_job, link: RoundMember(current_job, island, link).run()
+
+    def train(current_job: Job, link: Link) -> None:
+        RoundMember(SharedDuties(current_job, island.program), island, link).run()
+
+    return train

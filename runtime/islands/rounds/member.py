@@ -12,23 +12,19 @@ replies are raised as exceptions, which unwind to the point where work resumes.
 from collections.abc import Sequence
 
 import jax
-import numpy as np
 
 from diamond.compiler.islands.collectives import Contribution
 from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.server import set_schedule_step
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.data import Batch, Prefetcher
-from diamond.runtime.islands.job import Job, read_loss
-from diamond.runtime.islands.messages import READY, Array, Message
+from diamond.runtime.islands.job import read_loss
+from diamond.runtime.islands.messages import Array, Message
 from diamond.runtime.islands.rounds import protocol
+from diamond.runtime.islands.rounds.duties import Duties
 from diamond.runtime.islands.rounds.protocol import Instruction
 from diamond.runtime.islands.rounds.state_transfer import (
-    broadcast_to_members,
     export_replica,
-    export_shared_state,
-    import_replica,
-    import_shared_state,
     reset_drift_correction,
     reset_private_state,
 )
@@ -47,14 +43,14 @@ class RoundMember:
     """Holds one replica's training state and executes the coordinator's instructions.
 
     Args:
-        job: Provides data, evaluation and checkpoints.
+        duties: Provides data, evaluation and checkpoints.
         island: The member's compiled steps.
         link: Connection to the coordinator.
     """
 
-    def __init__(self, job: Job, island: Island, link: Link) -> None:
-        self._job, self._island, self._link = job, island, link
-        self._axis = job.session.plan.axes[0]
+    def __init__(self, duties: Duties, island: Island, link: Link) -> None:
+        self._duties, self._island, self._link = duties, island, link
+        self._axis = island.program.plan.axes[0]
 
     def run(self) -> None:
         """Trains until instructed to end the run, rejoining after every rollback.
@@ -66,7 +62,7 @@ class RoundMember:
         program = self._island.program
         while True:
             self._state = program.init(jax.random.key(program.scheme.train.seed))
-            self._link.send(Message({"kind": READY}))
+            self._link.send(self._duties.announce())
             try:
                 return self._follow_instructions()
             except RollbackError:
@@ -75,35 +71,28 @@ class RoundMember:
     def _follow_instructions(self) -> None:
         """Executes one instruction per round, until an instruction ends the run."""
         message = self._receive()
-        axis = self._axis.name
         while True:
             instruction = self._instruction = protocol.decode_instruction(message)
+            mean = message.arrays
             if instruction.restores and instruction.step > 0:
-                self._restore(instruction.step, instruction.clock)
+                del self._state  # free device memory before loading
+                self._state = self._duties.restore(instruction)
             if instruction.receives_state:
                 message = self._receive()
                 if message.kind != "state":
                     continue  # the sender was lost, and this is a new instruction
-                self._state = import_shared_state(self._state, axis, message.arrays)
+                self._state = self._duties.import_state(self._state, message.arrays)
             if instruction.sends_state:
-                shared = export_shared_state(self._state, axis)
+                shared = self._duties.export_state(self._state)
                 self._link.send(Message({"kind": protocol.SHARE_STATE}, shared))
             if instruction.saves or instruction.evaluates:
-                self._save_and_evaluate(message.arrays)
+                for report in self._duties.report(self._state, instruction, mean):
+                    self._link.send(report)
             if instruction.ends_run:
                 self._link.send(Message({"kind": "end"}))
                 return
             self._train_round(instruction)
             message = self._receive()
-
-    def _restore(self, num_batches: int, num_updates: int) -> None:
-        """Replaces the state with the checkpoint after `num_batches` global batches."""
-        del self._state  # free device memory before loading
-        shapes = self._island.program.abstract_state
-        state = self._job.store.restore_resized(num_batches, shapes, self._axis.name)
-        # A checkpoint counts global batches, but a live state counts optimizer steps.
-        # The two differ if members were missing.
-        self._state = state._replace(step=np.array(num_updates, np.int32))
 
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""
@@ -115,7 +104,9 @@ class RoundMember:
         self._state = self._state._replace(optimizer=optimizer)
 
         ids = instruction.shard_ids
-        with Prefetcher(lambda i: self._job.read_shard(ids[i]), 0, len(ids)) as batches:
+        with Prefetcher(
+            lambda i: self._duties.read_shard(ids[i]), 0, len(ids)
+        ) as batches:
             metrics = [self._take_step(batch) for batch in batches]
 
         # A late member has joined a later round by now, so reread the instruction.
@@ -145,20 +136,6 @@ class RoundMember:
         attempt = self._instruction.attempt
         self._link.send(protocol.encode_contributions(contributions, attempt, is_last))
         return self._receive().arrays
-
-    def _save_and_evaluate(self, mean: Sequence[Array]) -> None:
-        """Saves or evaluates the replicas' `mean`, or this replica if that is empty."""
-        program, step = self._island.program, self._instruction.step
-        frozen = program.executables.frozen
-        state = import_replica(self._state, mean, frozen) if mean else self._state
-        if self._instruction.saves:
-            # This member's private state would be wrong for all other members.
-            state = reset_private_state(state, self._axis.name)
-            global_state = broadcast_to_members(state, program)
-            self._job.save(global_state, step, self._instruction.clock)
-            self._link.send(Message({"kind": "saved", "step": step}))
-        if self._instruction.evaluates:
-            self._link.send(self._job.evaluate(program, state, step))
 
     def _receive(self) -> Message:
         """Returns the coordinator's next message, raising if it is an interruption."""

@@ -1,0 +1,1 @@
+"""Training at sites that share nothing but a connection to one coordinator."""
