@@ -220,6 +220,30 @@ class Island:
                 )
                 state = State(state.step, *arrays, state.average)
 
+    def trace_collectives(self, step: int, group: Group) -> list[list[Contribution]]:
+        """Returns the batches of collectives of a step, without compiling it.
+
+        All members of `group` contribute operands of the same types and shapes, which
+        are zeros here.
+        """
+        batches: list[list[Contribution]] = []
+
+        def record(is_last: bool, contributions: Sequence[Contribution]) -> list[Array]:
+            batches.append(list(contributions))
+            return []
+
+        halves, mixer_shapes = self._get_group_step(group)
+        due = find_due_exchanges(halves.context.plan, step)
+        executables = self.program.executables
+        arrays = executables.arrays._replace(mixers=mixer_shapes)
+        callback = record if self._gradient_communicates else None
+        _, gradients, variables = halves.run_gradient_half(
+            arrays, executables.batch, due, 0, callback
+        )
+        arrays = arrays._replace(variables=variables)
+        halves.run_update_half(arrays, gradients, due, 0, record)
+        return batches
+
     def _init_starting_exchanges(self, state: State, step: int) -> State:
         """Initializes the state of exchanges whose schedule phase starts at `step`."""
         starting = find_starting_exchanges(self._plan, step)

@@ -16,6 +16,7 @@ leading *device dim* for each mesh axis along which it varies. It is replicated 
 the remaining axes, and so is sent only once for all of their devices.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -118,7 +119,7 @@ class SplitJaxpr:
             inputs = [*body.invars, *(v for v in inputs if v not in self._in_specs)]
             donate_argnums = tuple(range(num_donated))
         flat_specs, self._out_treedef = jax.tree.flatten(out_specs)
-        self._final_inputs = inputs
+        self._final_inputs, self._out_specs = inputs, flat_specs
         self._run_final = self._compile(
             final_equations, inputs, body.outvars, flat_specs, donate_argnums
         )
@@ -142,7 +143,9 @@ class SplitJaxpr:
         """Runs the jaxpr and returns its outputs as global arrays.
 
         Args:
-            args: A pytree with one global array on the member's mesh per input.
+            args: A pytree with one global array on the member's mesh per input. With
+                `ShapeDtypeStruct`s, nothing is compiled: operands are zeros that take
+                no memory, and the outputs are `ShapeDtypeStruct`s.
             rank: The value of `axis_index` along the split axis.
             communicate: Performs the collectives. May be None if there are none.
         """
@@ -152,6 +155,8 @@ class SplitJaxpr:
             # A group of one may have no collectives, but the coordinator still expects
             # a message from it.
             communicate(True, [])
+        if is_abstract(args):
+            return self._trace(communicate)
         for segment in self._segments:
             assert communicate is not None
             outputs = segment.run(*(env[var] for var in segment.inputs))
@@ -168,6 +173,29 @@ class SplitJaxpr:
             env.update(zip(_list_defined_vars(collectives), arrays, strict=True))
         outputs = self._run_final(*(env[var] for var in self._final_inputs))
         return jax.tree.unflatten(self._out_treedef, outputs)
+
+    def _trace(self, communicate: CommunicateFn | None) -> Tree:
+        sizes = self._mesh.shape
+        for segment in self._segments:
+            assert communicate is not None
+            contributions = []
+            for equation, var in zip(
+                segment.collectives, segment.operands, strict=True
+            ):
+                aval: Any = var.aval
+                dims = [sizes[name] for name in self._varying_axes[var]]
+                zeros = np.broadcast_to(np.zeros((), aval.dtype), (*dims, *aval.shape))
+                contributions.append(_to_contribution(equation, zeros, len(dims)))
+            communicate(segment is self._segments[-1], contributions)
+
+        def to_global(aval: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
+            shape = list(aval.shape)
+            for dim, axes in enumerate(spec):
+                shape[dim] *= math.prod(sizes[a] for a in _flatten_axis_names(axes))
+            return jax.ShapeDtypeStruct(shape, aval.dtype)
+
+        avals = [var.aval for var in self._body.outvars]
+        return self._out_treedef.unflatten(map(to_global, avals, self._out_specs))
 
     def _num_device_dims(self, var: Var) -> int:
         return len(self._varying_axes[var])
@@ -213,6 +241,11 @@ class SplitJaxpr:
         )
         options = get_compiler_options(self._mesh)
         return jax.jit(mapped, donate_argnums=donate_argnums, compiler_options=options)
+
+
+def is_abstract(args: Tree) -> bool:
+    """Returns whether a step half's arguments are shapes instead of arrays."""
+    return isinstance(jax.tree.leaves(args)[0], jax.ShapeDtypeStruct)
 
 
 def inline_calls(traced: Any, axis_env: Sequence[tuple[str, int]]) -> Any:

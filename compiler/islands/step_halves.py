@@ -20,7 +20,12 @@ from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, get_compiler_options
 from diamond.compiler.exchange.contract import Tree
-from diamond.compiler.islands.split_jaxpr import CommunicateFn, SplitJaxpr, inline_calls
+from diamond.compiler.islands.split_jaxpr import (
+    CommunicateFn,
+    SplitJaxpr,
+    inline_calls,
+    is_abstract,
+)
 from diamond.compiler.passes.count_memory import list_gradient_tensors
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -148,7 +153,11 @@ class StepHalves:
                 # The trailing None stands for the non-parameter variables.
                 return metrics, context.frozen.drop_gradients(gradients), None
 
-            return lambda args, rank, communicate: gradient_fn(*args)
+            def run(args: Tree, rank: int, communicate: CommunicateFn | None) -> Tree:
+                is_traced = is_abstract(args)
+                return (gradient_fn.eval_shape if is_traced else gradient_fn)(*args)
+
+            return run
 
         def body(arrays: StateArrays, batch: Batch) -> Tree:
             local_arrays = context.drop_replica_dims(arrays)

@@ -61,6 +61,10 @@ class ShardLedger:
         """Number of shards that remain to be assigned."""
         return self._num_shards - self._num_assigned
 
+    def count_steps_left(self, num_members: int) -> int:
+        """Returns how many more steps a group of this size can take."""
+        return self.num_remaining // num_members
+
     @property
     def step(self) -> int:
         """Number of assigned or committed shards, in whole global batches."""
@@ -103,3 +107,32 @@ class ShardLedger:
         num_batches = math.ceil(num_started / self._num_ranks)
         self._num_shards = min(self._num_shards, num_batches * self._num_ranks)
         return self._num_shards // self._num_ranks
+
+
+class LockstepLedger(ShardLedger):
+    """Gives rank i shard i of the batch of each step, and skips those of absent ranks.
+
+    The step thus equals the number of optimizer steps, and a site can tell by itself
+    which examples and exchanges are due.
+
+    Example:
+        >>> ledger = LockstepLedger(num_ranks=2, num_steps=3)
+        >>> ledger.assign([0], 2), ledger.assign([0, 1], 1), ledger.step
+        ({0: (0, 2)}, {0: (4,), 1: (5,)}, 3)
+    """
+
+    def count_steps_left(self, num_members: int) -> int:
+        """Returns the remaining steps, which no absence changes."""
+        return self.num_remaining // self._num_ranks
+
+    def assign(self, ranks: Sequence[int], num_steps: int) -> ShardIdsByRank:
+        """Assigns the shards of the next `num_steps` batches."""
+        start = self._num_assigned
+        self._num_assigned += num_steps * self._num_ranks
+        stop, stride = self._num_assigned, self._num_ranks
+        assignment = {rank: tuple(range(start + rank, stop, stride)) for rank in ranks}
+        self._uncommitted.update(assignment)
+        return assignment
+
+    def requeue(self, shard_ids: Sequence[int]) -> None:
+        """Skips the shards."""

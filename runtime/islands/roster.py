@@ -3,6 +3,7 @@
 A member's *id* identifies its process and is never reused. Its *rank* is the index of
 the model replica that it trains, along the outermost mesh axis. When a member is lost,
 the coordinator removes it from the roster, and the next member admitted takes its rank.
+A site, whose data ties it to one rank, has that rank in its id: `id % num_ranks`.
 """
 
 from collections.abc import Iterable
@@ -20,11 +21,13 @@ class Roster(dict[int, int]):
         ([7], {6: 1, 7: 0})
     """
 
-    def __init__(self, num_ranks: int) -> None:
-        self.num_ranks = num_ranks
+    def __init__(self, num_ranks: int, *, has_sites: bool = False) -> None:
+        self.num_ranks, self._has_sites = num_ranks, has_sites
 
     def admit(self, candidates: Iterable[int]) -> list[int]:
         """Gives the lowest free ranks to the first candidates that have no rank.
+
+        A site gets only its own rank.
 
         Returns:
             The newly admitted members, in rank order.
@@ -32,8 +35,12 @@ class Roster(dict[int, int]):
         occupied = set(self.values())
         free_ranks = [rank for rank in range(self.num_ranks) if rank not in occupied]
         unranked = [member for member in candidates if member not in self]
-        # Either list may be longer, which leaves ranks free or candidates waiting.
-        admitted = dict(zip(unranked, free_ranks, strict=False))
+        if self._has_sites:
+            sites = {member % self.num_ranks: member for member in unranked}
+            admitted = {sites[rank]: rank for rank in free_ranks if rank in sites}
+        else:
+            # Either list may be longer, which leaves ranks free or candidates waiting.
+            admitted = dict(zip(unranked, free_ranks, strict=False))
         self.update(admitted)
         return list(admitted)
 

@@ -4,9 +4,6 @@ It assigns ranks and batch shards to members (replica processes), and evaluates 
 collectives of each round's *group*. With a quorum, the group exchanges without its
 slow members. These *late* members contribute to a later round instead. Afterwards they
 adopt the state of an up-to-date member, the *leader*, as new members do.
-
-Event names and keys are part of the on-disk log format (see `journal`), in which
-"place" means rank and "lot" means batch shard id.
 """
 
 import math
@@ -20,10 +17,10 @@ from diamond.runtime.islands.coordination import (
     Replies,
     crosses_multiple,
 )
-from diamond.runtime.islands.ledger import ShardIdsByRank, ShardLedger
 from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.roster import Roster
 from diamond.runtime.islands.rounds import protocol
+from diamond.runtime.islands.rounds.events import log_round
 from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
 from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
 
@@ -39,6 +36,7 @@ class RoundCoordinator:
         has_exchange: Whether a given optimizer step has collectives across members.
         find_start: Returns `(step, clock)` of the latest checkpoint, or `(0, 0)`.
         log_event: Receives every decision, for metrics and replay.
+        find_holders: Selects the ready members that have a step's checkpoint.
     """
 
     def __init__(
@@ -48,10 +46,11 @@ class RoundCoordinator:
         has_exchange: Callable[[int], bool],
         find_start: Callable[[], tuple[int, int]],
         log_event: LogEventFn,
+        find_holders: Callable[[list[int], int], list[int]] = lambda ready, _: ready,
     ) -> None:
         self._config, self._train, self._log_event = config, train, log_event
         self._has_exchange, self._find_start = has_exchange, find_start
-        self._is_stopping = False
+        self._find_holders, self._is_stopping = find_holders, False
         self._stragglers = StragglerPolicy(config.quorum, config.grace_seconds)
         self._blocked: set[int] = set()  # members that are waiting for a reply
         self._round = Instruction()  # fields common to this round's instructions
@@ -61,7 +60,7 @@ class RoundCoordinator:
     def _reset(self) -> Replies:
         """Forgets all members, and tells the blocked ones to roll back."""
         self._spares: set[int] = set()  # ready members without a rank
-        self._roster = Roster(self._config.num_ranks)
+        self._roster = Roster(self._config.num_ranks, has_sites=self._config.has_sites)
         self._group: list[int] = []  # in rank order, and empty until training starts
         self._arrived: dict[int, Message] = {}  # the group's unanswered messages
         self._is_exchange_due = False  # whether the round has collectives left
@@ -122,7 +121,10 @@ class RoundCoordinator:
         self._blocked.discard(member)
         self._spares.discard(member)
         if self._finishers:
-            was_finishing = member == next(iter(self._finishers))
+            # Sites all finish at once, so only the loss of the last one matters.
+            others = self._finishers.keys() - {member}
+            is_first = member == next(iter(self._finishers))
+            was_finishing = not others if self._config.has_sites else is_first
             self._finishers.pop(member, None)
             return self._instruct_finisher() if was_finishing else []
         if member not in self._roster:
@@ -160,16 +162,17 @@ class RoundCoordinator:
         config = self._config
         has_timed_out = now >= self.deadline
         num_required = config.min_members if has_timed_out else config.num_ranks
-        if len(self._spares) < num_required:
+        holders = []
+        if len(self._spares) >= num_required:
+            step, clock = self._find_start()
+            holders = self._find_holders(sorted(self._spares), step)
+        if not holders:
             if has_timed_out:
                 self._wait_start = now
             return []
-        step, clock = self._find_start()
         num_steps = max(self._train.steps, step)
-        self._ledger = ShardLedger(
-            config.num_ranks, num_steps, step, is_partitioned=config.is_partitioned
-        )
-        members = self._roster.admit(sorted(self._spares))
+        self._ledger = config.make_ledger(num_steps, step)
+        members = self._roster.admit(holders)
         ranks = self._roster.get_ranks(members)
         self._log_event("begun", step=step, steps=num_steps, places=ranks)
         # All replicas start out equal, as if they had just been averaged.
@@ -234,11 +237,12 @@ class RoundCoordinator:
         # Admit members only right after an exchange. Otherwise they would copy the
         # leader's local progress, which would then count twice.
         has_exchanged = self._round_length > 0 and self._has_exchange(clock - 1)
-        newcomers = roster.admit(sorted(self._spares)) if has_exchanged else []
+        admits = has_exchanged or base.restores
+        newcomers = roster.admit(sorted(self._spares)) if admits else []
         self._spares.difference_update(roster)
         receivers = [*(m for m in self._group if m in self._late), *newcomers]
         members = roster.sort_by_rank([*up_to_date, *receivers])
-        max_length = 0 if self._is_stopping else ledger.num_remaining // len(members)
+        max_length = 0 if self._is_stopping else ledger.count_steps_left(len(members))
         # The final checkpoint needs the mean. If it is missing, an empty round follows.
         if previous.sends_replica and max_length == 0:
             if not self._is_stopping:
@@ -258,7 +262,7 @@ class RoundCoordinator:
         self._choose_group(members, now)
         train = self._train
         periods = (train.evaluate, train.checkpoint)
-        is_last = max_length == 0 or ledger.num_remaining < len(members)
+        is_last = max_length == 0 or ledger.count_steps_left(len(members)) == 0
         needs_mean = any(crosses_multiple(step, ledger.step, p) for p in periods)
         self._round = replace(
             base,
@@ -270,46 +274,36 @@ class RoundCoordinator:
         # Prefer a leader that is in the group, and so is not a known straggler.
         leader = next((m for m in up_to_date if m in self._group), up_to_date[0])
         self._state_sources |= dict.fromkeys(receivers, leader)
-        self._log_round(shard_ids, leader, receivers)
+        takers, meets = roster.get_ranks(receivers), self._is_exchange_due
+        log_round(
+            self._log_event, self._round, shard_ids, meets, roster[leader], takers
+        )
 
-        leader_duties = replace(
+        duties = replace(
             self._round,
-            sends_state=bool(receivers),
             evaluates=crosses_multiple(previous.step, step, train.evaluate),
             saves=crosses_multiple(previous.step, step, train.checkpoint),
         )
         replies = {}
         for member in members:
-            is_leader = member == leader
+            is_site = self._config.has_sites and member in up_to_date
+            has_duties = is_site or member == leader
             instruction = replace(
-                leader_duties if is_leader else self._round,
+                duties if has_duties else self._round,
                 # A straggler that is not awaited still needs a group that contains it.
                 group=tuple(sorted({*self._round.group, roster[member]})),
                 rank=roster[member],
                 shard_ids=shard_ids[roster[member]],
+                restores=base.restores and member not in receivers,
                 receives_state=member in receivers,
+                sends_state=member == leader and bool(receivers),
             )
-            replies[member] = encode_instruction(instruction, mean if is_leader else ())
+            replies[member] = encode_instruction(
+                instruction, mean if has_duties else ()
+            )
         # Late members that have already contributed must do so again for this group.
         contributors = (self._late & self._blocked).difference(self._state_sources)
         return self._reply(replies.items()) + self._regroup(sorted(contributors))
-
-    def _log_round(
-        self, shard_ids: ShardIdsByRank, leader: int, receivers: list[int]
-    ) -> None:
-        """Logs the new round's newcomers, shard ids by rank, and state transfers."""
-        for rank in self._round.newcomers:
-            self._log_event("joined", place=rank, step=self.step)
-        self._log_event(
-            "dealt",
-            step=self.step,
-            places=list(shard_ids),
-            lots=list(shard_ids.values()),
-            meets=self._is_exchange_due,
-            giver=self._roster[leader],
-            takers=self._roster.get_ranks(receivers),
-            newcomers=self._round.newcomers,
-        )
 
     def _choose_group(self, members: list[int], now: float) -> None:
         """Chooses the members to wait for in the round that `members` are starting."""
@@ -326,9 +320,10 @@ class RoundCoordinator:
             self._group = self._roster.sort_by_rank(awaited)
 
     def _instruct_finisher(self) -> Replies:
-        """Asks the first candidate to end the run, while the others stand by."""
+        """Asks all sites to end the run, or else the first candidate."""
         candidates = list(self._finishers.items())
-        return self._reply(candidates[:1]) if candidates else self._reset()
+        instructed = candidates if self._config.has_sites else candidates[:1]
+        return self._reply(instructed) if candidates else self._reset()
 
     def _shrink_group(self, members: list[int], now: float) -> Replies:
         """Continues the current round with only `members`, if they are enough."""

@@ -23,6 +23,7 @@ from diamond.compiler.islands.collectives import Contribution, evaluate_collecti
 from diamond.dsl.vocabulary import Quorum, Scheme
 from diamond.dsl.vocabulary.members import find_outer_replicas
 from diamond.dsl.vocabulary.roles import get_partition
+from diamond.runtime.islands.ledger import LockstepLedger, ShardLedger
 from diamond.runtime.islands.messages import Array, Message
 
 # These values are stored in event logs, so changing them would break existing replays.
@@ -40,6 +41,8 @@ class RoundConfig:
             for all live members.
         grace_seconds: Longest time that a quorum waits for the others.
         is_partitioned: Whether each rank has private training data.
+        has_sites: Whether members share no files. Each then has a fixed rank, and
+            saves and evaluates by itself.
     """
 
     num_ranks: int
@@ -47,11 +50,19 @@ class RoundConfig:
     quorum: int | None = None
     grace_seconds: float = 0.0
     is_partitioned: bool = False
+    has_sites: bool = False
 
     @property
     def min_group_size(self) -> int:
         """Smallest number of members that may exchange."""
         return min(self.min_members, self.quorum or self.num_ranks)
+
+    def make_ledger(self, num_steps: int, start_step: int) -> ShardLedger:
+        """Returns the ledger of a run that starts or resumes at `start_step`."""
+        cls = LockstepLedger if self.has_sites else ShardLedger
+        return cls(
+            self.num_ranks, num_steps, start_step, is_partitioned=self.is_partitioned
+        )
 
 
 def make_round_config(scheme: Scheme, min_members: int) -> RoundConfig:
