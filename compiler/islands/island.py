@@ -236,9 +236,10 @@ class Island:
         due = find_due_exchanges(halves.context.plan, step)
         executables = self.program.executables
         arrays = executables.arrays._replace(mixers=mixer_shapes)
+        batch: Batch = executables.batch
         callback = record if self._gradient_communicates else None
         _, gradients, variables = halves.run_gradient_half(
-            arrays, executables.batch, due, 0, callback
+            arrays, batch, due, 0, callback
         )
         arrays = arrays._replace(variables=variables)
         halves.run_update_half(arrays, gradients, due, 0, record)

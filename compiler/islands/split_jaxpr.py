@@ -195,7 +195,8 @@ class SplitJaxpr:
             return jax.ShapeDtypeStruct(shape, aval.dtype)
 
         avals = [var.aval for var in self._body.outvars]
-        return self._out_treedef.unflatten(map(to_global, avals, self._out_specs))
+        outputs = map(to_global, avals, self._out_specs)
+        return jax.tree.unflatten(self._out_treedef, outputs)
 
     def _num_device_dims(self, var: Var) -> int:
         return len(self._varying_axes[var])

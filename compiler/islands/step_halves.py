@@ -154,8 +154,9 @@ class StepHalves:
                 return metrics, context.frozen.drop_gradients(gradients), None
 
             def run(args: Tree, rank: int, communicate: CommunicateFn | None) -> Tree:
-                is_traced = is_abstract(args)
-                return (gradient_fn.eval_shape if is_traced else gradient_fn)(*args)
+                if is_abstract(args):
+                    return jax.eval_shape(gradient_fn, *args)
+                return gradient_fn(*args)
 
             return run
 
