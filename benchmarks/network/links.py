@@ -26,7 +26,7 @@ from benchmarks.network import names
 from benchmarks.network.counters import LINK, Traffic, queued
 from benchmarks.network.signals import deaf, heeding
 
-BUCKET = ("burst", "64kb", "latency", "2s")
+BURST, LONGEST_WAIT = "64kb", "2s"
 # More than a machine can hand over, so that a link without a rate counts bytes as well.
 NO_LIMIT = ("rate", "100gbit", "burst", "16mb", "limit", "64mb")
 TOOLS = ("ip", "tc", "unshare", "hostname", "mount")
@@ -69,10 +69,31 @@ class Host:
         # Not in the host's own folder: `ip netns exec` mounts all of that over `/etc`.
         return names.FOLDER / f"{self.space}.kernel" / "boot_id"
 
+    @property
+    def port(self) -> tuple[str, str]:
+        """The namespace and the device at the other end of the host's link."""
+        return names.switch_of(self.space), f"port{self.rank}"
+
     def traffic(self) -> Traffic:
         """Returns what the host's link has carried so far."""
-        switch, port = names.switch_of(self.space), f"port{self.rank}"
-        return Traffic(queued(self.space, LINK), queued(switch, port))
+        return Traffic(queued(self.space, LINK), queued(*self.port))
+
+    def shape(self, rate: str | None, burst: str = BURST) -> None:
+        """Gives the host's link a rate in both directions.
+
+        Args:
+            rate: As `tc` writes it, such as `10mbit`; None for as fast as it goes.
+            burst: What passes at once after a pause. At a low rate the default is a
+                good part of a second, which would flatter short messages.
+
+        Raises:
+            NetworkError: If `tc` refuses the rate.
+        """
+        bucket = ("burst", burst, "latency", LONGEST_WAIT)
+        limit = NO_LIMIT if rate is None else ("rate", rate, *bucket)
+        for space, device in ((self.space, LINK), self.port):
+            queue = ("dev", device, "root", "tbf", *limit)
+            _run("tc", "-n", space, "qdisc", "replace", *queue)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,20 +109,9 @@ class Network:
     hosts: tuple[Host, ...]
 
     def shape(self, rate: str | None) -> None:
-        """Gives each link a rate in both directions.
-
-        Args:
-            rate: As `tc` writes it, such as `10mbit`; None for as fast as it goes.
-
-        Raises:
-            NetworkError: If `tc` refuses the rate.
-        """
-        limit = NO_LIMIT if rate is None else ("rate", rate, *BUCKET)
-        switch = names.switch_space(self.name)
+        """Gives each link a rate in both directions; see `Host.shape`."""
         for host in self.hosts:
-            for space, device in ((host.space, LINK), (switch, f"port{host.rank}")):
-                queue = ("dev", device, "root", "tbf", *limit)
-                _run("tc", "-n", space, "qdisc", "replace", *queue)
+            host.shape(rate)
 
 
 @contextlib.contextmanager
@@ -113,7 +123,7 @@ def opened(hosts: int, rate: str | None = None) -> Iterator[Network]:
 
     Args:
         hosts: How many.
-        rate: See `Network.shape`.
+        rate: See `Host.shape`.
 
     Raises:
         NetworkError: If this machine, or this user, cannot have one.
@@ -174,12 +184,12 @@ def _build(network: Network) -> None:
         host.boot_id_file.parent.mkdir()
         host.boot_id_file.write_text(f"{uuid.uuid4()}\n")
         _run("ip", "netns", "add", host.space)
-        _connect(host, switch)
+        _connect(host)
     _set(switch, "bridge", "up")
 
 
-def _connect(host: Host, switch: str) -> None:
-    port = f"port{host.rank}"
+def _connect(host: Host) -> None:
+    switch, port = host.port
     ends = (LINK, "netns", host.space, "type", "veth", "peer", port, "netns", switch)
     _run("ip", "link", "add", *ends)
     for space, device in ((host.space, LINK), (switch, port)):
@@ -189,6 +199,22 @@ def _connect(host: Host, switch: str) -> None:
     _run("ip", "-n", host.space, *address)
     _set(host.space, LINK, "up")
     _set(host.space, "lo", "up")
+
+
+def open_gap(host: Host) -> tuple[str, str]:
+    """Takes a host's link off the bridge, and returns the devices on both sides of it.
+
+    Both are in the switch: first the one towards the host, then towards the bridge.
+    """
+    switch, port = host.port
+    line, plug = f"line{host.rank}", f"plug{host.rank}"
+    _run("ip", "-n", switch, "link", "add", line, "type", "veth", "peer", plug)
+    for device in (line, plug):
+        _set(switch, device, "addrgenmode", "none")
+    _set(switch, port, "nomaster")
+    _set(switch, plug, "master", "bridge", "up")
+    _set(switch, line, "up")
+    return port, line
 
 
 def _set(space: str, device: str, *words: str) -> None:

@@ -1,5 +1,6 @@
 """Networks on one machine: true bytes, and nothing left of them afterwards."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.network import jobs, links, names
+from benchmarks.network import Line, confine, find_home, jobs, links, names, relayed
 from benchmarks.network.__main__ import main
 from tests.helpers.machines import needs_network
 
@@ -24,6 +25,9 @@ if os.environ["RANK"] == "0":
     while left:
         left -= len(connection.recv(65536))
 else:
+    # On a busy machine, the probe for a lost tail would send a segment twice.
+    with open("/proc/sys/net/ipv4/tcp_early_retrans", "w") as setting:
+        setting.write("0")
     while True:
         try:
             connection = socket.create_connection(("host0", 5000))
@@ -31,6 +35,14 @@ else:
         except ConnectionRefusedError:
             time.sleep(0.05)
     connection.sendall(bytes({PAYLOAD}))
+"""
+KNOCK = """
+import socket, time
+start = time.monotonic()
+try:
+    socket.create_connection(("{name}", 5000), {seconds})
+except OSError as error:
+    print(type(error).__name__, time.monotonic() - start)
 """
 
 
@@ -40,9 +52,13 @@ def _remains(network):
 
 
 @needs_network
-@pytest.mark.parametrize("rate", ["10mbit", None])
-def test_the_counters_tell_what_the_wire_carried(rate):
-    with links.opened(hosts=2, rate=rate) as network:
+@pytest.mark.parametrize(
+    ("rate", "is_relayed"), [("10mbit", False), (None, False), (None, True)]
+)
+def test_the_counters_tell_what_the_wire_carried(rate, is_relayed):
+    with links.opened(hosts=2, rate=rate) as network, contextlib.ExitStack() as stack:
+        for host in network.hosts if is_relayed else ():
+            stack.enter_context(relayed(host, Line()))
         assert jobs.run_on(network, [sys.executable, "-c", SEND]) == [0, 0]
         receiver, sender = (host.traffic() for host in network.hosts)
     wire = PAYLOAD * FRAME / SEGMENT
@@ -76,6 +92,64 @@ def test_a_link_has_its_rate_at_both_ends():
         assert all("rate 2Mbit" in _discipline(*end) for end in ends)
         network.shape(None)
         assert all("rate 100Gbit" in _discipline(*end) for end in ends)
+
+
+@needs_network
+def test_a_host_has_a_rate_of_its_own():
+    with links.opened(hosts=2) as network:
+        free, thin = network.hosts
+        thin.shape("2mbit", burst="4kb")
+        assert "rate 100Gbit" in _discipline(*free.port)
+        assert "rate 2Mbit burst 4Kb" in _discipline(*thin.port)
+
+
+def _knock(host, other, seconds):
+    """Returns how a connection to a closed port fails, and after how many seconds."""
+    script = KNOCK.format(name=other.name, seconds=seconds)
+    words = subprocess.check_output(host.inside(sys.executable, "-c", script)).split()
+    return words[0].decode(), float(words[1])
+
+
+@needs_network
+def test_a_line_delays_drops_inbound_connections_and_is_cut_silently():
+    line = Line(round_trip=0.05)
+    with links.opened(hosts=2) as network, relayed(network.hosts[1], line):
+        center, site = network.hosts
+        error, seconds = _knock(center, site, 60)
+        assert (error, seconds >= line.round_trip) == ("ConnectionRefusedError", True)
+        line.drops_inbound = True
+        assert _knock(center, site, 0.3)[0] == "TimeoutError"
+        line.is_cut = True
+        assert _knock(site, center, 0.3)[0] == "TimeoutError"
+        line.is_cut = False
+        assert _knock(site, center, 60)[0] == "ConnectionRefusedError"
+
+
+@needs_network
+def test_a_capture_holds_what_a_host_sends():
+    line = Line(drops_inbound=True, capture=[])
+    script = SEND.replace(f"bytes({PAYLOAD})", f"b'canary'.ljust({PAYLOAD})")
+    with links.opened(hosts=2) as network, relayed(network.hosts[1], line):
+        assert jobs.run_on(network, [sys.executable, "-c", script]) == [0, 0]
+    frames = b"".join(line.capture)
+    assert b"canary" in frames
+    assert len(frames) > PAYLOAD
+
+
+@needs_network
+def test_a_host_sees_its_own_disk_alone(tmp_path):
+    disks = tmp_path / "the disks"
+    script = (
+        'touch "/tmp/of-$(hostname)" "$HOME/of-$(hostname)"; ls "$0" . /tmp/of-*; '
+        '"$1" -c "import diamond"'
+    )
+    with links.opened(hosts=2) as network:
+        for host in network.hosts:
+            command = confine(disks, host, "sh", "-c", script, disks, sys.executable)
+            shown = subprocess.check_output(command, text=True).split("\n")
+            seen = {line for line in shown if line and not line.endswith(":")}
+            assert seen == {host.name, f"of-{host.name}", f"/tmp/of-{host.name}"}
+            assert (find_home(disks, host) / f"of-{host.name}").exists()
 
 
 def _discipline(space, device):
