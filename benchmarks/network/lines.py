@@ -9,6 +9,7 @@ and the counters stay with the link's queues.
 import collections
 import contextlib
 import ctypes
+import math
 import os
 import select
 import socket
@@ -40,12 +41,15 @@ class Line:
     Attributes:
         round_trip: Seconds that it adds, half in each direction.
         is_cut: Whether packets vanish. Neither side is told.
+        allowance: Bytes that the host may still send. Once they are used up, the line
+            is as good as cut, which places a cut by traffic and not by time.
         drops_inbound: Whether the host is reached only by TCP connections of its own.
         capture: If it is a list, it receives every frame, of both directions.
     """
 
     round_trip: float = 0.0
     is_cut: bool = False
+    allowance: float = math.inf
     drops_inbound: bool = False
     capture: list[bytes] | None = None
 
@@ -53,8 +57,10 @@ class Line:
         """Returns whether a frame gets through."""
         if frame[ETHER_TYPE:IP] == ARP:
             return True  # or the host would learn of a cut: "no route to host"
-        if self.is_cut:
+        if self.is_cut or self.allowance <= 0:
             return False
+        if not is_inbound:
+            self.allowance -= len(frame) - ETHERNET
         if not (is_inbound and self.drops_inbound):
             return True
         if frame[IP + 9] != socket.IPPROTO_TCP:

@@ -123,6 +123,8 @@ def test_a_line_delays_drops_inbound_connections_and_is_cut_silently():
         assert _knock(site, center, 0.3)[0] == "TimeoutError"
         line.is_cut = False
         assert _knock(site, center, 60)[0] == "ConnectionRefusedError"
+        line.allowance = 1  # the question passes, and the answer does not
+        assert _knock(site, center, 0.3)[0] == "TimeoutError"
 
 
 @needs_network

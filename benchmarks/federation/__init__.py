@@ -1,0 +1,1 @@
+"""`diamondc serve` and `join` on simulated hosts that share nothing but a network."""
