@@ -190,7 +190,7 @@ class Island:
         if not uses_outermost_axis(self._plan, find_due_exchanges(self._plan, step)):
             group, communicate = self.full_group, None
         # Use the group's plan, since fewer members have a shorter gossip cycle.
-        due = find_due_exchanges(self._get_group_step(group).halves.context.plan, step)
+        due = find_due_exchanges(self.get_group_plan(group), step)
         arrays, metrics = self._run_remaining_halves(pending, due, group, communicate)
         average, averager = state.average, self.program.executables.average
         if averager is not None:
@@ -203,7 +203,7 @@ class Island:
         due_sets: dict[Hashable, Sequence[DueExchanges]] = {}
         for group in groups:
             loopback = partial(_loop_back, len(group))
-            plan = self._get_group_step(group).halves.context.plan
+            plan = self.get_group_plan(group)
             # Finding the distinct steps scans the whole run. Groups can share the scan
             # unless their cycles of message patterns differ, as they may in gossip.
             cycles = tuple((e.name, e.cycle) for e in plan.exchanges)
@@ -219,6 +219,10 @@ class Island:
                     communicate=None if is_local else loopback,
                 )
                 state = State(state.step, *arrays, state.average)
+
+    def get_group_plan(self, group: Group) -> Plan:
+        """Returns the plan of the scheme for only the members of `group`."""
+        return self._get_group_step(group).halves.context.plan
 
     def trace_collectives(self, step: int, group: Group) -> list[list[Contribution]]:
         """Returns the batches of collectives of a step, without compiling it.

@@ -285,6 +285,13 @@ class CheckpointStore(CheckpointReader):
             self._start_write(path, arrays, content, frozen.limit_bytes(arrays))()
         self._intact_frozen = name
 
+    def discard_after(self, step: int) -> None:
+        """Deletes the later steps, once the run has gone back to before them."""
+        with wrap_io_errors(f"{self.directory} cannot be used"):
+            for later_step in self.all_steps():
+                if later_step > step:
+                    _discard_step(self.path(later_step))
+
     def _rotate(self, best_step: int | None) -> None:
         """Deletes old steps, and then the frozen weights that only they needed."""
         for old_step in self.all_steps()[:-MAX_TO_KEEP]:

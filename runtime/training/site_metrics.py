@@ -32,6 +32,14 @@ class Evaluation(NamedTuple):
     per_site: Sequence[Metrics] = ()
 
 
+class Sums(NamedTuple):
+    """The totals of a site's metrics over its held-out examples."""
+
+    totals: Metrics
+    num_examples: int
+
+
+MeasureFn = Callable[[Any, Batch], dict[str, Any]]  # Receives `(params, batch)`.
 EvaluateFn = Callable[[Any, Batch], Evaluation]  # Receives `(state, held_out)`.
 
 
@@ -67,59 +75,72 @@ def make_evaluate_fn(
 
     if data.has_all_sites:
         return evaluate_centrally
-    # Joint losses and dataset-level scores such as AUC are not sums over sites.
-    has_held_out = any(site.num_held_out for site in data.counts)
-    if has_held_out and task.is_joint:
+    if any(site.num_held_out for site in data.counts):
+        check_sums_suffice(task)
+    assert isinstance(engine, Program)
+    return partial(_evaluate_federated, engine, data, jax.jit(task.measure), peers)
+
+
+def check_sums_suffice(task: Task) -> None:
+    """Raises `InvalidSchemeError` unless the task's metrics are sums over sites."""
+    if task.is_joint:
         raise InvalidSchemeError(
             "the loss compares examples across sites, but each site's data is private: "
             "set `held_out = 0`"
         )
-    if has_held_out and task.score is not None:
+    if task.score is not None:
         raise InvalidSchemeError(
             "`metrics` needs the examples of all sites, but each site's data is "
             "private: set `held_out = 0`, or remove `metrics`"
         )
-    assert isinstance(engine, Program)
-    return partial(_evaluate_federated, engine, data, jax.jit(task.measure), peers)
+
+
+def sum_metrics(
+    measure: MeasureFn, params: Any, examples: Batch, rows: Integers, batch_size: int
+) -> Sums:
+    """Sums the values of `Task.measure` over some `rows` of the examples."""
+    totals: Metrics = defaultdict(float)
+    for start in range(0, len(rows), batch_size):
+        chunk = rows[start : start + batch_size]
+        batch = {name: array[chunk] for name, array in examples.items()}
+        for name, values in measure(params, batch).items():
+            totals[name] += float(np.asarray(values).sum(dtype=np.float64))
+    return Sums(dict(totals), len(rows))
+
+
+def average_sums(task: Task, by_site: Sequence[Sums]) -> Evaluation:
+    """Returns the metrics over all sites and at each one."""
+
+    def average(totals: Mapping[str, float], count: int) -> Metrics:
+        return task.report({n: x / count for n, x in totals.items()}) if count else {}
+
+    overall = Counter[str]()
+    for sums in by_site:
+        overall.update(sums.totals)
+    count = sum(sums.num_examples for sums in by_site)
+    return Evaluation(average(overall, count), [average(*sums) for sums in by_site])
 
 
 def _evaluate_federated(
     program: Program,
     data: SiteDataset,
-    metrics_fn: Callable[[Any, Batch], dict[str, Any]],
+    measure: MeasureFn,
     peers: Peers,
     state: Any,
     examples: Batch,
 ) -> Evaluation:
     """Evaluates the local sites, then combines the metric sums of all processes."""
     params = program.local_params(state)
-
-    def sum_metrics(rows: Integers) -> Metrics:
-        totals: Metrics = defaultdict(float)
-        for start in range(0, len(rows), program.plan.batch):
-            chunk = rows[start : start + program.plan.batch]
-            batch = {name: array[chunk] for name, array in examples.items()}
-            for name, values in metrics_fn(params, batch).items():
-                totals[name] += float(np.asarray(values).sum(dtype=np.float64))
-        return totals
-
     # A site's sums are empty if another process owns it.
-    sums = [sum_metrics(rows) for rows in data.held_out_by_site()]
+    sums = [
+        sum_metrics(measure, params, examples, rows, program.plan.batch).totals
+        for rows in data.held_out_by_site()
+    ]
     # Take each site from a single process, so that none is counted twice.
     for peer_sums in peers.all_gather(sums):
         sums = [local or remote for local, remote in zip(sums, peer_sums, strict=True)]
-    overall = Counter[str]()
-    for site_sums in sums:
-        overall.update(site_sums)
-
-    def average(totals: Mapping[str, float], count: int) -> Metrics:
-        if not count:
-            return {}
-        return program.task.report({name: x / count for name, x in totals.items()})
-
     counts = [site.num_held_out for site in data.counts]
-    per_site = [average(sums[site], count) for site, count in enumerate(counts)]
-    return Evaluation(average(overall, sum(counts)), per_site)
+    return average_sums(program.task, list(map(Sums, sums, counts)))
 
 
 def find_worst_site(sites: Sequence[Metrics]) -> int | None:

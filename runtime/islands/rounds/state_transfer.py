@@ -31,7 +31,7 @@ _RESIDUAL_FIELDS = {"residual", "residuals", "chunk_residual"}
 
 def export_shared_state(state: State, axis: str) -> list[Array]:
     """Returns host copies of all arrays that are not private, in a fixed order."""
-    private = _find_private_names(state, axis)
+    private = find_private_names(state, axis)
     arrays = leaves.to_arrays(state)
     # Copy, because the next step may overwrite the buffers while they are being sent.
     return [np.array(array) for name, array in arrays.items() if name not in private]
@@ -39,14 +39,14 @@ def export_shared_state(state: State, axis: str) -> list[Array]:
 
 def import_shared_state(state: State, axis: str, shared: Sequence[Array]) -> State:
     """Overwrites the shared part of `state` with arrays from `export_shared_state`."""
-    private = _find_private_names(state, axis)
+    private = find_private_names(state, axis)
     names = [name for name in leaves.to_arrays(state) if name not in private]
-    return _replace_arrays(state, dict(zip(names, shared, strict=True)))
+    return replace_arrays(state, dict(zip(names, shared, strict=True)))
 
 
 def reset_private_state(state: State, axis: str) -> State:
     """Zeroes the drift correction and the residuals."""
-    return _zero_arrays(state, _find_private_names(state, axis))
+    return _zero_arrays(state, find_private_names(state, axis))
 
 
 def reset_drift_correction(state: State, axis: str) -> State:
@@ -58,7 +58,8 @@ def reset_drift_correction(state: State, axis: str) -> State:
     return _zero_arrays(state, _find_names(state, axis, _DRIFT_FIELDS))
 
 
-def _find_private_names(state: State, axis: str) -> set[str]:
+def find_private_names(state: State, axis: str) -> set[str]:
+    """Returns the checkpoint names of the drift correction and the residuals."""
     # DGC's momentum also holds unsent gradients, so all its state is a residual.
     return _find_names(state, axis, _DRIFT_FIELDS | _RESIDUAL_FIELDS, (DgcState,))
 
@@ -81,10 +82,10 @@ def _find_names(
 def _zero_arrays(state: State, names: set[str]) -> State:
     arrays = leaves.to_arrays(state)
     zeros = {n: np.zeros(a.shape, a.dtype) for n, a in arrays.items() if n in names}
-    return _replace_arrays(state, zeros)
+    return replace_arrays(state, zeros)
 
 
-def _replace_arrays(state: State, replacements: Mapping[str, Array]) -> State:
+def replace_arrays(state: State, replacements: Mapping[str, Array]) -> State:
     """Replaces arrays by checkpoint name, preserving their shardings."""
     arrays = leaves.to_arrays(state)
     for name, array in replacements.items():
@@ -113,11 +114,15 @@ def broadcast_to_members(state: State, program: Program) -> State:
     return global_state
 
 
-def export_replica(state: State, frozen: FrozenLeaves) -> list[Array]:
-    """Returns host copies of the replica's floating-point arrays that may differ."""
+def select_replica(state: State, frozen: FrozenLeaves) -> list[Any]:
+    """Returns the replica's floating-point leaves that may differ between members."""
     (params, _), (average, _) = map(frozen.split, (state.params, state.average))
-    replica = params, state.variables, average
-    return [np.array(leaf) for leaf in jax.tree.leaves(replica) if _is_float(leaf)]
+    return list(filter(_is_float, jax.tree.leaves((params, state.variables, average))))
+
+
+def export_replica(state: State, frozen: FrozenLeaves) -> list[Array]:
+    """Returns host copies of the result of `select_replica`."""
+    return [np.array(leaf) for leaf in select_replica(state, frozen)]
 
 
 def import_replica(
