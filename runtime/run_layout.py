@@ -11,6 +11,7 @@ inputs.json     preprocessing and pretrained-model files, for inference and expo
 checkpoints/    saved training states
 blocks/         checksums of the blocks read from large data files
 profile/        JAX's traces of a few steps, from `--profile`
+sites/          keys: a coordinator's, with its list of sites, or a site's own
 student-*/      nested runs that distill an ensemble
 """
 

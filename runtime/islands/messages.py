@@ -5,10 +5,12 @@
     raw bytes  contents of each array, in C order
 
 The format avoids pickle, so data read from a socket is never executed. Arrays may have
-any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4.
+any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4. The decoder trusts
+nothing, since the peer may belong to another organization.
 """
 
 import json
+import math
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -17,14 +19,37 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
+from diamond.runtime.untrusted_json import parse_json
+
 Array = np.ndarray[Any, Any]
+Layouts = list[tuple[str, tuple[int, ...]]]  # the dtype's name and shape of each array
 
 # Message kind with which an idle member asks for work. The value is stored in event
 # logs, so changing it would break the replay of existing runs.
 READY = "sit"
 
 MAX_HEADER_BYTES = 16 * 2**20
-_LENGTH_DTYPE = ">u4"
+MAX_HEADER_DEPTH = 32
+MAX_DIMS = 32
+MAX_ARRAY_ELEMENTS = 2**40
+_LENGTH_BYTES = 4
+_NUMPY_DTYPES = (
+    *("bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
+    *("float16", "float32", "float64", "complex64", "complex128"),
+)
+# The only dtypes that a peer may name. An object array would let it inject pointers.
+DTYPES: dict[str, np.dtype[Any]] = {name: np.dtype(name) for name in _NUMPY_DTYPES} | {
+    name: np.dtype(getattr(ml_dtypes, name))
+    for name in ml_dtypes.__all__
+    if name.startswith(("bfloat", "float", "int", "uint"))
+}
+
+
+class MalformedError(ValueError):
+    """Bytes that are no message. The text follows the sender's name."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"sent a malformed message: {problem}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +57,8 @@ class Message:
     """A JSON header with a payload of host arrays.
 
     Attributes:
-        header: JSON-serializable fields. Tuples arrive as lists over a socket.
+        header: JSON-serializable fields, among them a string `kind`. Tuples arrive as
+            lists over a socket.
         arrays: The payload. It must not be modified after sending.
     """
 
@@ -58,7 +84,7 @@ def encode_message(message: Message) -> list[memoryview]:
     arrays = [np.asarray(array, order="C") for array in message.arrays]
     layouts = [[array.dtype.name, array.shape] for array in arrays]
     header = json.dumps([message.header, layouts]).encode()
-    length = np.array(len(header), _LENGTH_DTYPE).tobytes()
+    length = len(header).to_bytes(_LENGTH_BYTES)
     return [memoryview(length + header), *map(_view_bytes, arrays)]
 
 
@@ -75,28 +101,97 @@ def receive_message(
         ConnectionError: If the peer has closed the connection or sent malformed data.
     """
 
-    def read_array(dtype_name: str, shape: Sequence[int]) -> Array:
-        array = np.empty(shape, getattr(ml_dtypes, dtype_name, dtype_name))
-        # NumPy raises TypeError for a byte view of an object array, so a peer cannot
-        # inject pointers.
-        buffer = _view_bytes(array)
+    def read_into(buffer: memoryview) -> None:
         while buffer:
             wait_for_bytes()
             num_bytes = connection.recv_into(buffer)
             if not num_bytes:
                 raise ConnectionError("connection closed by peer")
             buffer = buffer[num_bytes:]
+
+    try:
+        return decode_message(read_into, lambda header, layouts: None)
+    except MalformedError as error:
+        raise ConnectionError(f"the peer {error}") from error
+
+
+def decode_message(
+    read_into: Callable[[memoryview], object],
+    check: Callable[[dict[str, Any], Layouts], None],
+) -> Message:
+    """Reads one message from an untrusted source.
+
+    Args:
+        read_into: Fills a buffer with the next bytes, or raises.
+        check: Sees the header and the layouts before any array is allocated, and
+            raises to refuse them.
+
+    Raises:
+        MalformedError: If the bytes are no message. It quotes none of them.
+
+    Example:
+        >>> import io
+        >>> data = b"".join(encode_message(Message({"kind": "push"}, [np.ones(2)])))
+        >>> decode_message(io.BytesIO(data).readinto, print).arrays
+        {'kind': 'push'} [('float64', (2,))]
+        [array([1., 1.])]
+    """
+
+    def read_array(dtype_name: str, shape: Sequence[int]) -> Array:
+        array = np.empty(shape, DTYPES[dtype_name])
+        read_into(_view_bytes(array))
+        # Compiled code may compute anything from a boolean that is neither 0 nor 1.
+        if dtype_name == "bool" and array.view(np.uint8).max(initial=0) > 1:
+            raise MalformedError("a boolean is neither 0 nor 1")
         return array
 
-    header_bytes = int(read_array(_LENGTH_DTYPE, ()))
-    # Reject a corrupt length before allocating a buffer for it.
+    header_bytes = int.from_bytes(read_array("uint8", [_LENGTH_BYTES]).tobytes())
     if header_bytes > MAX_HEADER_BYTES:
-        raise ConnectionError("malformed message")
+        raise MalformedError(f"its header exceeds {MAX_HEADER_BYTES >> 20} MiB")
+    header, layouts = _parse_header(read_array("uint8", [header_bytes]).tobytes())
+    check(header, layouts)
+    return Message(header, [read_array(dtype, shape) for dtype, shape in layouts])
+
+
+def _parse_header(data: bytes) -> tuple[dict[str, Any], Layouts]:
     try:
-        header, layouts = json.loads(read_array("uint8", [header_bytes]).tobytes())
-        return Message(header, [read_array(dtype, shape) for dtype, shape in layouts])
-    except (ValueError, TypeError) as error:
-        raise ConnectionError("malformed message") from error
+        parsed = parse_json(data)
+    except ValueError:
+        raise MalformedError("its header is not JSON") from None
+    match parsed:
+        case [{"kind": str()} as header, list(layouts)]:
+            _check_values(header)
+            return header, [_parse_layout(layout) for layout in layouts]
+    raise MalformedError("its header lacks a kind or a list of arrays")
+
+
+def _check_values(header: dict[str, Any]) -> None:
+    """Refuses what would overflow the stack or a float in code that uses the header."""
+    level: list[Any] = [header]
+    for _ in range(MAX_HEADER_DEPTH):
+        children: list[Any] = []
+        for value in level:
+            if isinstance(value, dict | list):
+                children += value.values() if isinstance(value, dict) else value
+            elif isinstance(value, int) and value.bit_length() > 64:
+                raise MalformedError("an integer has more than 64 bits")
+        if not (level := children):
+            return
+    raise MalformedError(f"its header has more than {MAX_HEADER_DEPTH} levels")
+
+
+def _parse_layout(layout: Any) -> tuple[str, tuple[int, ...]]:
+    match layout:
+        case [str(dtype_name), list(shape)] if dtype_name in DTYPES:
+            if (
+                len(shape) > MAX_DIMS
+                or not all(type(size) is int and size >= 0 for size in shape)
+                # NumPy refuses huge dims even beside a zero.
+                or math.prod(max(size, 1) for size in shape) > MAX_ARRAY_ELEMENTS
+            ):
+                raise MalformedError("an array has an impossible shape")
+            return dtype_name, tuple(shape)
+    raise MalformedError("an array lacks a numeric dtype or a shape")
 
 
 def _view_bytes(array: Array) -> memoryview:

@@ -30,7 +30,9 @@ COMMANDS = (
     "predict run x.npy --to URL",
     "plot URL --to b.png",
     "plot run --to URL",
+    "invite URL --site 0",
     "replay URL",
+    "revoke URL --site 0",
     "sample URL",
     "status URL",
 )

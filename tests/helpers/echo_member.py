@@ -14,7 +14,7 @@ from diamond.runtime.processes.peer_failure import die_with_parent
 
 
 def echo(member, link):
-    link.send(Message({"pid": os.getpid(), "parent": os.getppid()}))
+    link.send(Message({"kind": "pid", "pid": os.getpid(), "parent": os.getppid()}))
     while True:
         message = link.receive()
         match message.header.get("kind"):
@@ -29,11 +29,12 @@ def echo(member, link):
                 time.sleep(message.header["seconds"])
                 link.send(message)
             case "look up":
-                link.send(Message({"value": os.environ.get(message.header["name"])}))
+                value = os.environ.get(message.header["name"])
+                link.send(Message({"kind": "value", "value": value}))
             case "fork":  # as a loader of data does, whose workers inherit the socket
                 descriptor = int(os.environ[SOCKET_ENV])
                 child = subprocess.Popen(["sleep", "600"], pass_fds=[descriptor])
-                link.send(Message({"pid": child.pid}))
+                link.send(Message({"kind": "pid", "pid": child.pid}))
             case _:
                 link.send(message)
 

@@ -47,7 +47,9 @@ def test_messages_keep_their_member_and_their_order(make_transport):
         for index in range(30):
             for member in (3, 7):
                 arrays = [LARGE] if index == member else []
-                transport.send(member, Message({"index": [member, index]}, arrays))
+                transport.send(
+                    member, Message({"kind": "echo", "index": [member, index]}, arrays)
+                )
         heard = [hear(transport) for _ in range(60)]
         before = transport.now()
         assert transport.receive(-1) is transport.receive(0.01) is None
@@ -65,7 +67,7 @@ def test_arrays_keep_their_bits(make_transport):
     arrays += [matrix.T, matrix[:, ::2], matrix[:0], np.array(np.nan), LARGE]
     with make_transport() as transport:
         start(transport, 0)
-        transport.send(0, Message({}, arrays))
+        transport.send(0, Message({"kind": "echo"}, arrays))
         _, message = hear(transport)
     for array, sent in zip(message.arrays, arrays, strict=True):
         assert (array.dtype, array.shape) == (sent.dtype, sent.shape)
@@ -93,12 +95,12 @@ def test_a_loss_is_told_once_and_nothing_is_left_of_the_member(make_transport):
             transport.kill(1)
         else:
             os.kill(victim["pid"], signal.SIGKILL)
-        transport.send(1, Message({}, [LARGE]))
+        transport.send(1, Message({"kind": "echo"}, [LARGE]))
         lost, _ = wait_for_loss(transport)
         assert lost in ({1: "was killed"}, {1: "was killed by SIGKILL"})
-        transport.send(1, Message({}, [LARGE]))
+        transport.send(1, Message({"kind": "echo"}, [LARGE]))
         wait_until(lambda: set(threading.enumerate()) <= threads)
-        assert ask(transport, 0, still="here") == {"still": "here"}
+        assert ask(transport, 0, kind="here") == {"kind": "here"}
         assert transport.receive(0.1) is None
 
 
@@ -118,7 +120,7 @@ def test_a_frozen_member_is_lost_and_a_busy_one_is_not(make_transport):
     with make_transport(heartbeat=6) as transport:
         frozen, _ = start(transport, 0, 1)
         os.kill(frozen["pid"], signal.SIGSTOP)
-        transport.send(0, Message({}, [LARGE]))  # which must not block
+        transport.send(0, Message({"kind": "echo"}, [LARGE]))  # which must not block
         transport.send(1, Message({"kind": "work", "seconds": 9}))
         lost, heard = wait_for_loss(transport)
         assert lost == {0: "did not respond for 6 s"}

@@ -17,7 +17,7 @@ def test_a_large_state_is_sent_without_waiting_for_its_reader():
     ours, theirs = socket.socketpair()
     ours.settimeout(TIMEOUT)
     with contextlib.closing(SocketLink(ours)) as link, theirs:
-        link.send(Message({}, [np.ones(2**22)]))
+        link.send(Message({"kind": "echo"}, [np.ones(2**22)]))
         assert receive_message(theirs).arrays[0].sum() == 2**22
 
 
@@ -49,4 +49,4 @@ def test_a_successor_has_the_devices_that_became_free():
         said = [
             ask(transport, m, kind="look up", name=LOCAL_DEVICES_ENV) for m in (1, 2)
         ]
-    assert said == [{"value": "2,3"}, {"value": "0,1"}]
+    assert [each["value"] for each in said] == ["2,3", "0,1"]

@@ -1,0 +1,78 @@
+"""`diamondc invite`: prints the word with which one site joins a served run."""
+
+import time
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_note
+
+# `serve` is often started in the background just before, and has to load its scheme.
+WAIT_SECONDS, POLL_SECONDS = 20.0, 0.1
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc invite runs/study --site 0",
+        "diamondc invite runs/study --site 1 --address study.example.org:443",
+    )
+)
+@click.argument("run", type=options.LocalPath(file_okay=False))
+@click.option(
+    "--site",
+    type=click.IntRange(min=0),
+    required=True,
+    metavar="N",
+    help="Index of the site, from 0.",
+)
+@click.option(
+    "--address",
+    metavar="HOST:PORT",
+    help="Where the site finds the coordinator, such as a public name or a tunnel; by "
+    "default, the address that `serve` listens on.",
+)
+def invite(run: Path, site: int, address: str | None) -> None:
+    """Print an invitation for one site of a served run.
+
+    RUN is the run directory of `diamondc serve`. The site gives the invitation to
+    `diamondc join`. It is good once, and whoever uses it first becomes that site, so
+    send it privately. A new invitation replaces an unused one and, once it is used, the
+    site's former key. Requires `pip install 'diamondc[sites]'`.
+    """
+    # Deferred because `diamondc --help` imports every subcommand's module.
+    from diamond.runtime.federation.network.extra import require_extra
+
+    require_extra()
+    from diamond.runtime.federation.network.addresses import parse_address
+    from diamond.runtime.federation.network.invitation import read_invitation
+
+    if address is not None:
+        parse_address(address)  # A mistake need not wait for `serve`.
+    invitation = _invite_once_served(run, site, address)
+    click.echo(invitation)
+    target = parse_address(read_invitation(invitation).address)
+    print_note(
+        f"send this privately to site {site}, which runs `diamondc join INVITATION` in "
+        f"the folder of its data and connects to {target}"
+    )
+    if address is None and target.is_loopback:
+        print_note(
+            "only this machine can reach that address; for others, serve with "
+            f"`--listen 0.0.0.0:{target.port}`, or name a tunnel with --address"
+        )
+    elif address is None:
+        print_note("if the site knows this machine by another name, add --address")
+
+
+def _invite_once_served(run: Path, site: int, address: str | None) -> str:
+    from diamond.runtime.federation.network.authority import Authority, NotServedError
+
+    for attempt in range(round(WAIT_SECONDS / POLL_SECONDS)):
+        try:
+            return Authority.open(run).invite(site, address)
+        except NotServedError:
+            if attempt == round(2 / POLL_SECONDS):
+                print_note(f"waiting for `diamondc serve` to start in {run}")
+            time.sleep(POLL_SECONDS)
+    return Authority.open(run).invite(site, address)

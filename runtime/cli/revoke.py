@@ -1,0 +1,35 @@
+"""`diamondc revoke`: shuts one site out of a served run."""
+
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+
+
+@click.command(epilog=options.format_examples("diamondc revoke runs/study --site 1"))
+@click.argument("run", type=options.LocalPath(file_okay=False))
+@click.option(
+    "--site",
+    type=click.IntRange(min=0),
+    required=True,
+    metavar="N",
+    help="Index of the site, from 0.",
+)
+def revoke(run: Path, site: int) -> None:
+    """Shut a site out of a served run.
+
+    RUN is the run directory of `diamondc serve`. The site's key and its unused
+    invitation stop working, and its connection ends within seconds. It keeps what it
+    has received. `diamondc invite` admits it again, or another in its place.
+    """
+    # Deferred because `diamondc --help` imports every subcommand's module.
+    from diamond.runtime.federation.network.extra import require_extra
+
+    require_extra()
+    from diamond.runtime.federation.network.authority import Authority
+
+    if Authority.open(run).revoke(site):
+        click.echo(f"revoked site {site}")
+    else:
+        click.echo(f"site {site} has no key or invitation to revoke")

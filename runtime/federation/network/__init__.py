@@ -1,0 +1,1 @@
+"""Connections between sites and their coordinator: gRPC streams under mutual TLS."""

@@ -1,0 +1,270 @@
+"""The coordinator's keys and its list of sites, in `sites/` of the run directory.
+
+    authority.key   the random seed of the run's two signing keys
+    sites.json      the scheme's name, the default address, and for each site its
+                    certificate and the digests of its invitations
+
+`serve`, `invite` and `revoke` are separate processes. They change the list under a lock
+and replace it atomically, so nothing is cached and reading needs no lock.
+"""
+
+import contextlib
+import hashlib
+import hmac
+import json
+import secrets
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Self
+
+from diamond.runtime import files
+from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.federation.network import certificates
+from diamond.runtime.federation.network.addresses import name_this_host, parse_address
+from diamond.runtime.federation.network.certificates import (
+    AUTHORITY,
+    COORDINATOR,
+    ENROLMENT,
+    KEYS_FOLDER,
+)
+from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.network.invitation import (
+    SECRET_BYTES,
+    Invitation,
+    format_invitation,
+)
+from diamond.runtime.untrusted_json import check_type, parse_json
+
+KEY_FILE, LIST_FILE = "authority.key", "sites.json"
+MAX_LIST_BYTES = 2**26
+_SEED_BYTES = 32
+
+
+class NotServedError(SetupError):
+    """`diamondc serve` has not opened a port for this run directory yet."""
+
+
+@dataclass(slots=True)
+class _Site:
+    """A site's entry, in which "" stands for none."""
+
+    invited: str = ""  # the digest of the secret of its unused invitation
+    used: str = ""  # that of the invitation which gave it `certificate`
+    certificate: str = ""
+
+
+@dataclass(slots=True)
+class _List:
+    name: str
+    num_sites: int
+    address: str
+    sites: dict[int, _Site] = field(default_factory=dict)
+
+
+class Authority:
+    """Invites, enrols and revokes the sites of one run.
+
+    Every method raises `SetupError` if the files cannot be read or written.
+
+    Example:
+        >>> import tempfile
+        >>> run_dir = Path(tempfile.mkdtemp())
+        >>> _ = Authority.create(run_dir, name="study", num_sites=2, address="a.org:70")
+        >>> Authority.open(run_dir).invite(1)[:9]
+        'diamond1_'
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        with self._reading(KEY_FILE):
+            seed = bytes.fromhex(files.read_regular(folder, KEY_FILE, 256).decode())
+            if len(seed) != _SEED_BYTES:
+                raise ValueError
+        self._key = certificates.derive_key(seed)
+        self._enrolment_seed = hmac.digest(seed, b"enrolment", "sha256")[:SECRET_BYTES]
+
+    @classmethod
+    def create(cls, run_dir: Path, *, name: str, num_sites: int, address: str) -> Self:
+        """Makes the keys of a run, or reopens them and keeps its sites.
+
+        Args:
+            run_dir: The coordinator's run directory.
+            name: The scheme's name.
+            num_sites: How many sites the scheme has.
+            address: The default for invitations. This machine's name replaces a
+                wildcard, and `Hub` replaces port 0 with the one that it gets.
+        """
+        default = parse_address(address)
+        if default.is_wildcard:
+            default = default._replace(host=name_this_host())
+        with wrap_os_errors(f"{run_dir / KEYS_FOLDER} cannot be written"):
+            folder = certificates.make_keys_folder(run_dir)
+            with files.lock_directory(folder):
+                is_new = not (folder / LIST_FILE).exists()
+                if is_new and not (folder / KEY_FILE).exists():
+                    seed = secrets.token_hex(_SEED_BYTES)
+                    certificates.write_private(folder / KEY_FILE, seed.encode())
+                authority = cls(folder)
+                sites = {} if is_new else authority._read().sites
+                authority._write(_List(name, num_sites, str(default), sites))
+        return authority
+
+    @classmethod
+    def open(cls, run_dir: Path) -> Self:
+        """Opens what `create` has made, or raises `NotServedError`."""
+        with wrap_os_errors(f"{run_dir / KEYS_FOLDER} cannot be read"):
+            if not (run_dir / KEYS_FOLDER / LIST_FILE).exists():
+                raise NotServedError(
+                    f"{run_dir} is not a coordinator's run directory: start "
+                    "`diamondc serve` first, and name the directory of its --out"
+                )
+        return cls(run_dir / KEYS_FOLDER)
+
+    @property
+    def num_sites(self) -> int:
+        """How many sites the scheme has."""
+        return self._read().num_sites
+
+    @property
+    def address(self) -> str:
+        """The address that invitations have by default."""
+        return self._read().address
+
+    def record_port(self, port: int) -> None:
+        """Completes a default address that left the choice of a port to the system."""
+        with self._editing() as listing:
+            default = parse_address(listing.address)
+            listing.address = str(default._replace(port=default.port or port))
+
+    def invite(self, site: int, address: str | None = None) -> str:
+        """Returns a new invitation, which replaces the site's unused one.
+
+        The site's present certificate stays valid until the invitation is used.
+        """
+        secret = secrets.token_bytes(SECRET_BYTES)
+        with self._editing() as listing:
+            target = parse_address(listing.address if address is None else address)
+            if address is None and not target.port:
+                raise NotServedError("`diamondc serve` has not opened its port yet")
+            if target.is_wildcard or not target.port:
+                raise SetupError(
+                    f"no site can connect to {target}: give the name or the address "
+                    "of this machine as the site sees it, and the port"
+                )
+            _check_index(site, listing)
+            listing.sites.setdefault(site, _Site()).invited = _digest(secret)
+        fingerprint = certificates.to_fingerprint(self._key.public_key())
+        keys = fingerprint, self._enrolment_seed, secret
+        return format_invitation(Invitation(listing.name, site, str(target), *keys))
+
+    def revoke(self, site: int) -> bool:
+        """Voids a site's certificate and invitation. Returns whether it had either."""
+        with self._editing() as listing:
+            _check_index(site, listing)
+            return listing.sites.pop(site, None) is not None
+
+    def enroll(self, secret: bytes, request: bytes) -> tuple[int, bytes]:
+        """Uses up an invitation, and returns its site and the site's certificate.
+
+        Args:
+            secret: The invitation's secret, which alone decides the site.
+            request: A PEM certificate, of which only the key counts. The same key may
+                ask again, since the answer may have been lost.
+
+        Raises:
+            RefusedError: If the invitation is not valid for this key.
+        """
+        try:
+            key = certificates.read_public_key(request)
+        except Exception:  # cryptography has many classes for a foreign certificate
+            raise RefusedError("the site's key is not on the curve P-256") from None
+        digest, problem = _digest(secret), "has been replaced or revoked"
+        with self._editing() as listing:
+            for site, entry in listing.sites.items():
+                if entry.invited == digest and site < listing.num_sites:
+                    pem = certificates.sign(f"site {site}", key, AUTHORITY, self._key)
+                    listing.sites[site] = _Site(used=digest, certificate=pem.decode())
+                    return site, pem
+                if entry.used == digest:
+                    if certificates.read_public_key(entry.certificate.encode()) == key:
+                        return site, entry.certificate.encode()
+                    problem = (
+                        "has been used already, and works only with the run directory "
+                        "that has the site's key"
+                    )
+        raise RefusedError(f"this invitation {problem}; ask for a new one")
+
+    def list_admitted(self) -> dict[bytes, int]:
+        """Returns the valid PEM certificates, each with its site."""
+        listing = self._read()
+        return {
+            entry.certificate.encode(): site
+            for site, entry in listing.sites.items()
+            if entry.certificate and site < listing.num_sites
+        }
+
+    def make_server_credentials(self) -> tuple[bytes, bytes, bytes]:
+        """Returns a new key, its certificate, and the roots for clients, all as PEM."""
+        key = certificates.generate_key()
+        pem = certificates.sign(COORDINATOR, key.public_key(), AUTHORITY, self._key)
+        enrolment_key = certificates.derive_key(self._enrolment_seed)
+        roots = (
+            certificates.make_root(name, certificates.to_fingerprint(root.public_key()))
+            for name, root in ((AUTHORITY, self._key), (ENROLMENT, enrolment_key))
+        )
+        return certificates.encode_key(key), pem, b"".join(roots)
+
+    @contextlib.contextmanager
+    def _reading(self, name: str) -> Iterator[None]:
+        try:
+            with wrap_os_errors(f"{self._folder / name} cannot be read"):
+                yield
+        except (ValueError, TypeError, KeyError):
+            raise SetupError(
+                f"{self._folder / name} is damaged: restore it, or delete "
+                f"{self._folder}, start `diamondc serve` and invite every site again"
+            ) from None
+
+    def _read(self) -> _List:
+        with self._reading(LIST_FILE):
+            data = files.read_regular(self._folder, LIST_FILE, MAX_LIST_BYTES)
+            fields = parse_json(data)
+            listing = _List(
+                check_type(str, fields["name"]),
+                check_type(int, fields["num_sites"]),
+                check_type(str, fields["address"]),
+            )
+            for site, entry in check_type(dict, fields["sites"]).items():
+                texts = (check_type(str, entry[name]) for name in asdict(_Site()))
+                listing.sites[int(site)] = _Site(*texts)
+        return listing
+
+    def _write(self, listing: _List) -> None:
+        text = json.dumps(asdict(listing), indent=2) + "\n"
+        certificates.write_private(self._folder / LIST_FILE, text.encode())
+
+    @contextlib.contextmanager
+    def _editing(self) -> Iterator[_List]:
+        """Yields the list under the lock, and saves it if the block has changed it."""
+        with (
+            wrap_os_errors(f"{self._folder} cannot be written"),
+            files.lock_directory(self._folder),
+        ):
+            listing = self._read()
+            before = asdict(listing)
+            yield listing
+            if asdict(listing) != before:
+                self._write(listing)
+
+
+def _check_index(site: int, listing: _List) -> None:
+    if not 0 <= site < listing.num_sites:
+        raise SetupError(
+            f"there is no site {site}: this run has the sites 0 to "
+            f"{listing.num_sites - 1}"
+        )
+
+
+def _digest(secret: bytes) -> str:
+    return hashlib.sha256(secret).hexdigest()

@@ -1,0 +1,108 @@
+"""Turns the status of a site's failed call into its cause and a way out.
+
+gRPC reports every failure below HTTP/2 as `UNAVAILABLE`, so only the text tells them
+apart. A text that is not recognized is passed on.
+"""
+
+import re
+
+from diamond.runtime.federation.network.addresses import Address, Proxy
+from diamond.runtime.federation.network.errors import (
+    RefusedError,
+    UnreachableError,
+    clean_text,
+)
+from diamond.runtime.federation.network.rpc import grpc
+
+_NAME = "errors resolving|dns resolution|address lookup|getaddrinfo"
+_TIMEOUT = "timed out|timeout|deadline exceeded"
+_NO_ROUTE = "unreachable|no route"
+# A pattern in gRPC's text, and what it means. The first match counts.
+_DIRECT_CAUSES = (
+    (
+        _NAME,
+        "the name `{host}` is not known here; check this machine's DNS, or ask for an "
+        "invitation with another --address",
+    ),
+    (
+        "connection refused",
+        "port {port} refuses connections; check that `diamondc serve` is running and "
+        "listens on this address",
+    ),
+    (
+        _NO_ROUTE,
+        "there is no route to {host}; check this machine's network, and set "
+        "https_proxy if it needs a proxy",
+    ),
+    (
+        _TIMEOUT,
+        "port {port} does not answer; check that the machine is up and that no "
+        "firewall filters the port, and set https_proxy if this network needs a proxy",
+    ),
+    (
+        "wrong_version_number|alpn|protocol_error",
+        "another program answers on port {port}; check the address, and that any "
+        "tunnel forwards plain TCP",
+    ),
+    (
+        "handshake|socket closed|connection reset|end of tcp|broken pipe",
+        "the connection was closed as it began; check that `diamondc serve` is "
+        "running behind port {port}, and that no firewall or tunnel ends TLS",
+    ),
+)
+_PROXY_CAUSES = (
+    (
+        "response code 407",
+        "the proxy wants a valid login; set https_proxy to http://USER:PASSWORD@{proxy}",
+    ),
+    (
+        r"response code (?P<code>5\d\d)",
+        "the proxy cannot reach it (HTTP {code}); check that `diamondc serve` is "
+        "running and that its port is open",
+    ),
+    (
+        r"response code (?P<code>\d+)",
+        "the proxy refuses (HTTP {code}); have it allow port {port}, serve on port "
+        "443, or add {host} to no_proxy",
+    ),
+    (
+        f"{_NAME}|connection refused|{_NO_ROUTE}",
+        "the proxy cannot be reached; correct https_proxy, or add {host} to no_proxy",
+    ),
+    (
+        _TIMEOUT,
+        "the proxy or port {port} behind it does not answer; check both, or add "
+        "{host} to no_proxy",
+    ),
+)
+
+
+def explain_failure(
+    code: object, details: str, address: Address, proxy: Proxy | None
+) -> RefusedError | UnreachableError:
+    """Returns the error for a call that failed before the coordinator answered."""
+    coordinator = f"the coordinator at {address}"
+    if code == grpc.StatusCode.PERMISSION_DENIED:
+        return RefusedError(f"{coordinator} refuses: {clean_text(details)}")
+    if code == grpc.StatusCode.UNIMPLEMENTED:
+        return RefusedError(
+            f"{coordinator} has another protocol version; install the same version of "
+            "Diamond at both ends"
+        )
+    if code == grpc.StatusCode.RESOURCE_EXHAUSTED:
+        return UnreachableError(f"{coordinator} has too many callers; try again")
+    if proxy:
+        coordinator += f" through the proxy {proxy.address} (https_proxy)"
+    if re.search("certificate_verify_failed|peer name|hostname verif", details.lower()):
+        return RefusedError(
+            f"the certificate of {coordinator} does not match the invitation's "
+            "fingerprint: another run or program answers there, or a proxy inspects "
+            "TLS; ask for a new invitation, or exempt the address from inspection"
+        )
+    cause = clean_text(details)
+    for pattern, text in (*(_PROXY_CAUSES if proxy else ()), *_DIRECT_CAUSES):
+        if match := re.search(pattern, details.lower()):
+            fields = {"proxy": proxy and proxy.address, **match.groupdict()}
+            cause = text.format(**address._asdict(), **fields)
+            break
+    return UnreachableError(f"cannot reach {coordinator}: {cause}")

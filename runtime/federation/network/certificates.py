@@ -1,0 +1,133 @@
+"""Keys and X.509 certificates, on the curve P-256.
+
+A run has two signing keys. The *authority* signs the coordinator's certificate and
+those of the sites, and its public half is the fingerprint in every invitation.
+
+The *enrolment key* exists because Python's gRPC server either demands a certificate of
+every client or asks none for one. Every invitation has its seed, and a new site signs
+its own public key with it. That passes the handshake and proves that the site holds its
+key, but admits nobody: names in certificates are never read, and a site is known only
+by the exact certificate that the authority has on its list.
+"""
+
+import contextlib
+import datetime
+import hmac
+import os
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from diamond.runtime import files
+
+PrivateKey = ec.EllipticCurvePrivateKey
+PublicKey = ec.EllipticCurvePublicKey
+
+KEYS_FOLDER = "sites"  # in a run directory
+AUTHORITY, ENROLMENT = "Diamond authority", "Diamond enrolment"
+# The name that TLS verifies, whatever the address. It is never looked up.
+COORDINATOR = "coordinator.diamond.invalid"
+_CURVE = ec.SECP256R1()
+_PEM = serialization.Encoding.PEM
+# No clock is wrong enough to leave this range. Revocation takes the place of expiry.
+_VALID_FROM = datetime.datetime(1960, 1, 1)
+_VALID_UNTIL = datetime.datetime(9999, 12, 31, 23, 59, 59)
+
+
+def generate_key() -> PrivateKey:
+    """Returns a new random key."""
+    return ec.generate_private_key(_CURVE)
+
+
+def derive_key(seed: bytes) -> PrivateKey:
+    """Returns the key that a random seed stands for."""
+    # 255 bits, since the scalar must be below the curve's order.
+    scalar = int.from_bytes(hmac.digest(seed, b"key", "sha256")) >> 1
+    return ec.derive_private_key(scalar + 1, _CURVE)
+
+
+def encode_key(key: PrivateKey) -> bytes:
+    """Returns a key as PEM."""
+    pkcs8 = serialization.PrivateFormat.PKCS8
+    return key.private_bytes(_PEM, pkcs8, serialization.NoEncryption())
+
+
+def decode_key(pem: bytes) -> PrivateKey:
+    """Reads what `encode_key` returns, or raises `ValueError` or `TypeError`."""
+    key = serialization.load_pem_private_key(pem, None)
+    if not isinstance(key, PrivateKey):
+        raise ValueError("not an elliptic-curve key")
+    return key
+
+
+def to_fingerprint(key: PublicKey) -> bytes:
+    """Returns a public key in 33 bytes, hardly more than a digest of it would take."""
+    compressed = serialization.PublicFormat.CompressedPoint
+    return key.public_bytes(serialization.Encoding.X962, compressed)
+
+
+def read_public_key(certificate: bytes) -> PublicKey:
+    """Returns the key of a PEM certificate, or raises `ValueError`."""
+    key = x509.load_pem_x509_certificate(certificate).public_key()
+    if not isinstance(key, PublicKey) or key.curve.name != _CURVE.name:
+        raise ValueError("not a key on P-256")
+    return key
+
+
+def make_root(name: str, fingerprint: bytes) -> bytes:
+    """Returns a PEM certificate that makes TLS trust what a key signs as `name`.
+
+    TLS takes only the name and the key from a root, and does not verify its signature.
+    So a site can make the root from an invitation, before it has asked anybody.
+
+    Raises:
+        ValueError: If `fingerprint` is no key.
+    """
+    key = PublicKey.from_encoded_point(_CURVE, fingerprint)
+    is_authority = x509.BasicConstraints(ca=True, path_length=0)
+    builder = _describe(name, key, name).add_extension(is_authority, critical=True)
+    return builder.sign(generate_key(), hashes.SHA256()).public_bytes(_PEM)
+
+
+def sign(name: str, key: PublicKey, issuer: str, issuer_key: PrivateKey) -> bytes:
+    """Returns a PEM certificate: a server's for `COORDINATOR`, or else a client's."""
+    builder = _describe(name, key, issuer)
+    builder = builder.add_extension(x509.BasicConstraints(False, None), critical=True)
+    usage = ExtendedKeyUsageOID.CLIENT_AUTH
+    if name == COORDINATOR:
+        usage = ExtendedKeyUsageOID.SERVER_AUTH
+        names = x509.SubjectAlternativeName([x509.DNSName(name)])
+        builder = builder.add_extension(names, critical=False)
+    builder = builder.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
+    return builder.sign(issuer_key, hashes.SHA256()).public_bytes(_PEM)
+
+
+def _describe(name: str, key: PublicKey, issuer: str) -> x509.CertificateBuilder:
+    return x509.CertificateBuilder(
+        issuer_name=x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, issuer)]),
+        subject_name=x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]),
+        public_key=key,
+        serial_number=x509.random_serial_number(),
+        not_valid_before=_VALID_FROM,
+        not_valid_after=_VALID_UNTIL,
+    )
+
+
+def make_keys_folder(run_dir: Path) -> Path:
+    """Returns the folder for keys in a run directory, which only its owner can open."""
+    folder = run_dir / KEYS_FOLDER
+    files.make_directory(folder)
+    with contextlib.suppress(OSError):  # Some file systems have no modes.
+        folder.chmod(0o700)
+    return folder
+
+
+def write_private(path: Path, data: bytes) -> None:
+    """Atomically writes a file that only its owner can read."""
+    with files.open_atomic(path) as file:
+        with contextlib.suppress(OSError):
+            os.fchmod(file.fileno(), 0o600)
+        file.write(data)

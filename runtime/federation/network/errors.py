@@ -1,0 +1,25 @@
+"""The two ways in which a connection fails, and the texts that a peer gives for it."""
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.runtime.failures import SetupError
+
+MAX_TEXT_LENGTH = 500
+
+
+class UnreachableError(ConnectionError):
+    """The coordinator cannot be reached now, and a later attempt may succeed."""
+
+
+class RefusedError(SetupError):
+    """One end does not accept the other, and trying again will not change that."""
+
+
+def clean_text(text: str) -> str:
+    r"""Returns a peer's text as one short line that cannot steer a terminal.
+
+    Example:
+        >>> clean_text("was\n\x1b[2Jdropped")
+        'was ?[2Jdropped'
+    """
+    line = " ".join(shorten(text, MAX_TEXT_LENGTH).split())
+    return "".join(char if char.isprintable() else "?" for char in line)

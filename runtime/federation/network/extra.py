@@ -1,0 +1,17 @@
+"""The check for the libraries that the rest of this package imports."""
+
+from importlib.util import find_spec
+
+from diamond.runtime.failures import SetupError
+
+_PACKAGES = {"grpc": "grpcio", "cryptography": "cryptography"}  # by their modules
+
+
+def require_extra() -> None:
+    """Raises `SetupError` unless the extra `sites` is installed."""
+    missing = [name for module, name in _PACKAGES.items() if not find_spec(module)]
+    if missing:
+        raise SetupError(
+            f"training across sites needs {' and '.join(missing)}: run "
+            "`pip install 'diamondc[sites]'`"
+        )

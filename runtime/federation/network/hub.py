@@ -1,0 +1,334 @@
+"""The coordinator's end: the one open port, and a stream for each admitted site."""
+
+import contextlib
+import functools
+import itertools
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any, NamedTuple, NoReturn, Self
+
+from diamond.runtime.background import repeat_in_background
+from diamond.runtime.failures import PortInUseError, SetupError
+from diamond.runtime.federation.network import limits, rpc
+from diamond.runtime.federation.network.addresses import (
+    parse_address,
+    resolve_listen_address,
+)
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.errors import RefusedError, clean_text
+from diamond.runtime.federation.network.rpc import grpc
+from diamond.runtime.federation.network.stream import ClosedError, Stream
+from diamond.runtime.islands.messages import Layouts, Message
+
+# Takes the connection, its site, and a message's header and layouts.
+CheckFn = Callable[[int, int, dict[str, Any], Layouts], None]
+
+REVOCATION_SECONDS = 1.0  # between two looks at the list of sites
+HANDSHAKE_SECONDS = 30  # also how long a connection without a call stays open
+SPARE_CALLS = 16
+
+
+class Event(NamedTuple):
+    """A message from a site, or the loss of its connection.
+
+    Attributes:
+        connection: A number that no other connection of this hub has.
+        site: The index that the site's certificate stands for.
+        content: A message or, as the connection's last event, the reason for its
+            loss: a phrase to follow "site 2".
+    """
+
+    connection: int
+    site: int
+    content: Message | str
+
+
+@dataclass(slots=True)
+class _Connection:
+    site: int
+    certificate: bytes
+    stream: Stream
+    is_muted: bool = False  # whether its unread messages are to be discarded
+
+
+class Hub:
+    """Listens for sites. Leaving the `with` block first delivers what is queued.
+
+    Args:
+        authority: Decides who is admitted, also while the hub runs.
+        listen: `HOST:PORT`. A wildcard stands for all addresses of IPv4 and IPv6.
+        check: Called on a connection's own thread before a message's arrays are
+            allocated. It raises `ValueError`, with a phrase to follow "site 2", to
+            drop the site.
+        timeout: Seconds of silence after which a connection is lost.
+        note: Gets a line for the user about an enrolment or a refusal, on any thread.
+
+    Attributes:
+        port: The port, which the system has chosen if `listen` has 0.
+
+    Raises:
+        SetupError: If the address cannot be listened on.
+    """
+
+    def __init__(
+        self,
+        authority: Authority,
+        listen: str,
+        *,
+        check: CheckFn,
+        timeout: float,
+        note: Callable[[str], None],
+    ) -> None:
+        self._authority, self._check = authority, check
+        self._timeout, self._note = timeout, note
+        self._inbox: queue.SimpleQueue[Event] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        # A connection stays here until `receive` has returned its loss.
+        self._connections: dict[int, _Connection] = {}
+        self._latest: dict[int, Stream] = {}  # by site
+        self._replaced: dict[int, Stream] = {}
+        self._numbers, self._is_closing = itertools.count(), False
+        num_sites = authority.num_sites
+        self._enrolments = limits.RateLimit(
+            limits.ENROLMENTS_PER_SECOND, num_sites + SPARE_CALLS
+        )
+        self._refusal_notes = limits.RateLimit(per_second=0.1, burst=10)
+        # A call holds a thread, and a site has at most two: see `_admit`.
+        max_calls = 2 * num_sites + SPARE_CALLS
+        self._pool = ThreadPoolExecutor(max_calls, "hub")
+        handlers = {
+            rpc.ENROLL: grpc.stream_stream_rpc_method_handler(self._enroll),
+            rpc.STREAM: grpc.stream_stream_rpc_method_handler(self._serve),
+        }
+        self._server = grpc.server(
+            self._pool,
+            [grpc.method_handlers_generic_handler(rpc.SERVICE, handlers)],
+            options=[
+                *rpc.list_options(timeout),
+                ("grpc.so_reuseport", 0),  # or two coordinators would share a port
+                ("grpc.max_concurrent_streams", 1),
+                ("grpc.server_handshake_timeout_ms", 1000 * HANDSHAKE_SECONDS),
+                ("grpc.max_connection_idle_ms", 1000 * HANDSHAKE_SECONDS),
+            ],
+            maximum_concurrent_rpcs=max_calls,
+        )
+        self.port = self._bind(listen)
+        self._stack = contextlib.ExitStack()
+
+    def __enter__(self) -> Self:
+        self._authority.record_port(self.port)
+        self._server.start()
+        # A list that cannot be read admits nobody new, and drops nobody.
+        self._stack.enter_context(
+            repeat_in_background(
+                self._drop_revoked, REVOCATION_SECONDS, ignore=SetupError
+            )
+        )
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        with self._lock:
+            self._is_closing = True
+            streams = [*self._latest.values(), *self._replaced.values()]
+        try:
+            for stream in streams:
+                stream.begin_close()
+            for stream in streams:
+                stream.wait_for_end()
+        finally:
+            for stream in streams:
+                stream.end(ClosedError())
+            self._stack.close()
+            # The grace lets a site that was just dropped hear why.
+            self._server.stop(grace=1.0).wait()
+            self._pool.shutdown()
+
+    def receive(self, timeout: float) -> Event | None:
+        """Returns the next event of any connection, or None after `timeout` seconds."""
+        deadline = time.monotonic() + timeout
+        while True:
+            seconds = min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX)
+            try:
+                event = self._inbox.get(timeout=seconds)
+            except queue.Empty:
+                return None
+            with self._lock:
+                if isinstance(event.content, str):
+                    del self._connections[event.connection]
+                    return event
+                connection = self._connections[event.connection]
+            connection.stream.mark_read()
+            if not connection.is_muted:
+                return event
+
+    def send(self, connection: int, message: Message) -> None:
+        """Queues a message without blocking, or drops it if the connection is gone."""
+        if found := self._connections.get(connection):
+            found.stream.send(message)
+
+    def drop(self, connection: int, reason: str) -> None:
+        """Ends a connection, and discards its unsent and unread messages.
+
+        Args:
+            connection: Its next event is its loss.
+            reason: A phrase to follow "site 2". The site raises it as `RefusedError`.
+        """
+        if found := self._connections.get(connection):
+            found.is_muted = True
+            found.stream.end(RefusedError(reason))
+
+    def _bind(self, listen: str) -> int:
+        address = parse_address(listen)
+        key, certificate, roots = self._authority.make_server_credentials()
+        credentials = grpc.ssl_server_credentials(
+            [(key, certificate)], roots, require_client_auth=True
+        )
+        port, locals_ = address.port, resolve_listen_address(address)
+        for local in locals_:
+            target = str(local._replace(port=port))
+            try:
+                port = self._server.add_secure_port(target, credentials)
+            except RuntimeError:
+                raise PortInUseError(
+                    f"cannot listen on {target}: choose another port"
+                ) from None
+        if not address.is_loopback and all(local.is_loopback for local in locals_):
+            self._note(
+                f"`{address.host}` stands for {locals_[0].host} here, which no other "
+                f"machine can reach; to admit them, listen on 0.0.0.0:{port}"
+            )
+        return port
+
+    def _enroll(self, _: Iterator[bytes], context: Any) -> Iterator[bytes]:
+        """Answers an invitation's secret with a certificate for the caller's key."""
+        if not self._enrolments.allows():
+            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many enrolments")
+        # The secret is metadata, so that no caller can keep this thread waiting.
+        secret = dict(context.invocation_metadata()).get(rpc.SECRET_KEY, b"")
+        with self._refusing(context):
+            site, certificate = self._authority.enroll(secret, _authenticate(context))
+        self._note(f"site {site} has accepted its invitation")
+        yield certificate
+
+    def _serve(self, frames: Iterator[bytes], context: Any) -> Iterator[bytes]:
+        """Carries a site's stream, and tells the site why it has ended."""
+        with self._refusing(context):
+            connection = self._admit(_authenticate(context))
+        stream = connection.stream
+        stream.start(frames, context.cancel)
+
+        def clean_up() -> None:
+            stream.end(EOFError())
+            stream.release()
+
+        if not context.add_callback(clean_up):  # The call is over already.
+            clean_up()
+        yield from stream.write_frames()
+        assert stream.ending is not None
+        reason, is_refusal = self._describe(stream.ending)
+        code = grpc.StatusCode.ABORTED
+        context.set_code(grpc.StatusCode.PERMISSION_DENIED if is_refusal else code)
+        context.set_details(f"site {connection.site} {reason}")
+
+    def _admit(self, certificate: bytes) -> _Connection:
+        """Registers a connection, in place of its site's former one."""
+        site = self._authority.list_admitted().get(certificate)
+        if site is None:
+            raise RefusedError(
+                "this site's certificate has been revoked or replaced; ask for a new "
+                "invitation"
+            )
+        with self._lock:
+            if self._is_closing:
+                raise ClosedError
+            if oldest := self._replaced.pop(site, None):
+                oldest.release()
+            if former := self._latest.get(site):
+                former.end(RefusedError("was replaced by a newer connection"))
+                self._replaced[site] = former
+            number = next(self._numbers)
+            check = functools.partial(self._check_message, number, site)
+            deliver = functools.partial(self._deliver, number, site)
+            stream = self._latest[site] = Stream(self._timeout, check, deliver)
+            self._connections[number] = _Connection(site, certificate, stream)
+            return self._connections[number]
+
+    def _check_message(
+        self, number: int, site: int, header: dict[str, Any], layouts: Layouts
+    ) -> None:
+        try:
+            self._check(number, site, header, layouts)
+        except ValueError:
+            raise
+        except Exception as error:  # A header can have any keys, of any type.
+            kind = type(error).__name__
+            raise ValueError(f"sent a message that cannot be checked: {kind}") from None
+
+    def _deliver(self, number: int, site: int, content: Message | Exception) -> None:
+        if isinstance(content, Exception):
+            self._inbox.put(Event(number, site, self._describe(content)[0]))
+        else:
+            self._inbox.put(Event(number, site, content))
+
+    def _describe(self, ending: Exception) -> tuple[str, bool]:
+        """Returns the reason for a loss, and whether the site should stay away."""
+        match ending:
+            case RefusedError() | ValueError():
+                return clean_text(str(ending)), True
+            case MemoryError():
+                return "sent a message that does not fit in memory", True
+            case TimeoutError():
+                return f"did not respond for {self._timeout:g} s", False
+            case ClosedError():
+                return "closed its connection", False
+        return "lost its connection", False
+
+    @contextlib.contextmanager
+    def _refusing(self, context: Any) -> Iterator[None]:
+        """Turns an error of the block into the call's status."""
+
+        def abort(code: Any, details: str, note: str = "") -> NoReturn:
+            if note and self._refusal_notes.allows():
+                host = context.peer().partition(":")[2].rpartition(":")[0]
+                host = host.replace("%5B", "").replace("%5D", "")
+                self._note(f"refused a connection from {host}: {note}")
+            context.abort(code, details)
+            raise AssertionError  # `abort` raises.
+
+        try:
+            yield
+        except RefusedError as error:
+            reason = str(error)
+            abort(grpc.StatusCode.PERMISSION_DENIED, reason, reason.partition(";")[0])
+        except SetupError as error:  # Its text has our paths, so it stays here.
+            abort(grpc.StatusCode.ABORTED, "its list of sites is unusable", str(error))
+        except ClosedError:
+            abort(grpc.StatusCode.ABORTED, "it is shutting down")
+
+    def _drop_revoked(self) -> None:
+        # In this order, so that no connection is newer than the list.
+        with self._lock:
+            connections = dict(self._connections)
+        admitted = self._authority.list_admitted()
+        for number, connection in connections.items():
+            if connection.certificate not in admitted:
+                is_replaced = connection.site in admitted.values()
+                reason = "was replaced through a newer invitation"
+                self.drop(number, reason if is_replaced else "was revoked")
+
+
+def _authenticate(context: Any) -> bytes:
+    """Returns the caller's PEM certificate, if the caller speaks our protocol."""
+    version = dict(context.invocation_metadata()).get(rpc.VERSION_KEY, "")
+    if version != str(rpc.PROTOCOL_VERSION):
+        raise RefusedError(
+            f"the site has protocol version {clean_text(version[:10]) or 'none'}, and "
+            f"the coordinator {rpc.PROTOCOL_VERSION}; install the same version of "
+            "Diamond at both"
+        )
+    certificate: bytes = context.auth_context()["x509_pem_cert"][0]
+    return certificate

@@ -1,0 +1,37 @@
+"""How much a peer may ask of the other end."""
+
+import threading
+import time
+
+# Beyond these a peer is slowed down, through the flow control of its stream.
+MAX_UNREAD_MESSAGES = 64
+MAX_UNREAD_BYTES = 64 * 2**20  # The message that crosses this limit is still read.
+MESSAGES_PER_SECOND = 1000  # Heartbeats count as well.
+# Beyond this a site is told to try again. All sites may enrol at once, though.
+ENROLMENTS_PER_SECOND = 2
+
+
+class RateLimit:
+    """A token bucket, which starts full.
+
+    Example:
+        >>> limit = RateLimit(per_second=1e-6, burst=2)
+        >>> [limit.allows() for _ in range(3)]
+        [True, True, False]
+    """
+
+    def __init__(self, per_second: float, burst: float) -> None:
+        self._per_second, self._burst = per_second, burst
+        self._tokens, self._time = burst, time.monotonic()
+        self._lock = threading.Lock()
+
+    def allows(self) -> bool:
+        """Takes a token, or returns False if there is none."""
+        with self._lock:
+            now = time.monotonic()
+            earned = (now - self._time) * self._per_second
+            self._tokens, self._time = min(self._tokens + earned, self._burst), now
+            if self._tokens < 1:
+                return False
+            self._tokens -= 1
+            return True

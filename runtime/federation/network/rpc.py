@@ -1,0 +1,41 @@
+"""gRPC as both ends use it: the two methods, and the settings of a connection.
+
+Both methods are streams of raw bytes. Their metadata has the protocol's version, and a
+refusal is the status `PERMISSION_DENIED` with the reason.
+"""
+
+import os
+
+# gRPC reads these once, as it is imported or first used.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # Our errors name the cause.
+os.environ.setdefault("GRPC_DNS_RESOLVER", "native")  # Finds what other programs find.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # No child uses a connection.
+
+import grpc as grpc
+
+from diamond.runtime.federation.network.stream import MAX_FRAME_BYTES
+
+# Raise it with any change to frames or messages that an older peer would misread.
+PROTOCOL_VERSION = 1
+SERVICE, ENROLL, STREAM = "diamond.Coordinator", "Enroll", "Stream"
+VERSION_KEY, SECRET_KEY = "diamond-version", "diamond-secret-bin"
+WINDOW_BYTES = 8 * 2**20  # in flight each way, which fills 670 Mbit/s at 100 ms
+
+Options = list[tuple[str, int | str]]
+
+
+def list_options(timeout: float) -> Options:
+    """Returns the settings of an end that gives up after `timeout` silent seconds."""
+    # `Stream` judges silence. gRPC's own timers, which take a ping stuck behind a large
+    # message for a dead link, only clean up after it.
+    late_ms = min(round(1000 * (2 * timeout + 60)), 2**31 - 1)
+    return [
+        ("grpc.max_receive_message_length", MAX_FRAME_BYTES),
+        ("grpc.compression_enabled_algorithms_bitset", 1),  # none, so no bombs
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
+        ("grpc.keepalive_timeout_ms", late_ms),  # also sets `TCP_USER_TIMEOUT`
+        ("grpc.http2.ping_timeout_ms", late_ms),
+        ("grpc.http2.settings_timeout", late_ms),
+        ("grpc.enable_channelz", 0),
+    ]

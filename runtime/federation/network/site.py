@@ -1,0 +1,294 @@
+"""A site's end: enrolment with an invitation, and the connection to the coordinator.
+
+A site only dials out. It keeps a key and a certificate for each invitation in `sites/`
+of its run directory, and the key never leaves it.
+"""
+
+import hashlib
+import queue
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Self
+
+from diamond.runtime import files
+from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.federation.network import certificates, rpc
+from diamond.runtime.federation.network.addresses import find_proxy, parse_address
+from diamond.runtime.federation.network.causes import explain_failure
+from diamond.runtime.federation.network.errors import RefusedError as RefusedError
+from diamond.runtime.federation.network.errors import (
+    UnreachableError as UnreachableError,
+)
+from diamond.runtime.federation.network.errors import clean_text
+from diamond.runtime.federation.network.invitation import Invitation as Invitation
+from diamond.runtime.federation.network.invitation import (
+    read_invitation as read_invitation,
+)
+from diamond.runtime.federation.network.rpc import grpc
+from diamond.runtime.federation.network.stream import ClosedError, Stream
+from diamond.runtime.federation.network.stream import (
+    estimate_sent_bytes as estimate_sent_bytes,
+)
+from diamond.runtime.islands.messages import Layouts, Message
+
+ENROLMENT_SECONDS = 20.0
+MAX_PEM_BYTES = 2**14
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """What a site connects with.
+
+    Attributes:
+        site: Its index. The coordinator goes by the certificate alone.
+        address: The coordinator's, as `HOST:PORT`.
+        root: The PEM certificate that the coordinator's must be signed by.
+        certificate: The site's own, as PEM.
+        key: Its private key, as PEM.
+    """
+
+    site: int
+    address: str
+    root: bytes = field(repr=False)
+    certificate: bytes = field(repr=False)
+    key: bytes = field(repr=False)
+
+
+def enroll(invitation: str, directory: Path) -> Identity:
+    """Returns the identity that an invitation gives, and keeps it below `directory`.
+
+    Only the first successful call uses the network.
+
+    Raises:
+        UnreachableError: If the coordinator cannot be reached now.
+        RefusedError: If it refuses the invitation, or has another fingerprint.
+        SetupError: If the invitation is malformed, or `directory` cannot be used.
+    """
+    invited = read_invitation(invitation)
+    try:
+        root = certificates.make_root(certificates.AUTHORITY, invited.fingerprint)
+    except ValueError:
+        raise SetupError("this invitation has no valid fingerprint") from None
+    stem = hashlib.sha256(invited.fingerprint + invited.secret).hexdigest()[:16]
+    unusable = f"{directory / certificates.KEYS_FOLDER} cannot hold this site's key"
+    with wrap_os_errors(unusable):
+        folder = certificates.make_keys_folder(directory)
+        # The key is saved before it is shown, so that a crash cannot lose it.
+        key = _load_or_generate_key(folder / f"{stem}.key")
+        path = folder / f"{stem}.crt"
+        pem = path.exists() and files.read_regular(folder, path.name, MAX_PEM_BYTES)
+    if not pem or not _is_certificate_of(key, pem):
+        pem = _request_certificate(invited, root, key)
+        with wrap_os_errors(unusable):
+            certificates.write_private(path, pem)
+    key_pem = certificates.encode_key(key)
+    return Identity(invited.site, invited.address, root, pem, key_pem)
+
+
+def _load_or_generate_key(path: Path) -> certificates.PrivateKey:
+    with files.lock_directory(path.parent):
+        if not path.exists():
+            pem = certificates.encode_key(certificates.generate_key())
+            certificates.write_private(path, pem)
+    try:
+        pem = files.read_regular(path.parent, path.name, MAX_PEM_BYTES)
+        return certificates.decode_key(pem)
+    except (ValueError, TypeError):
+        raise SetupError(
+            f"{path} is damaged: restore it, or ask for a new invitation"
+        ) from None
+
+
+def _is_certificate_of(key: certificates.PrivateKey, pem: bytes) -> bool:
+    try:
+        return certificates.read_public_key(pem) == key.public_key()
+    except ValueError:
+        return False
+
+
+def _request_certificate(
+    invited: Invitation, root: bytes, key: certificates.PrivateKey
+) -> bytes:
+    signer = certificates.derive_key(invited.enrolment_seed)
+    request = certificates.sign("new", key.public_key(), certificates.ENROLMENT, signer)
+    key_pem = certificates.encode_key(key)
+    applicant = Identity(invited.site, invited.address, root, request, key_pem)
+    line = _Line(applicant, ENROLMENT_SECONDS)
+    secret = (rpc.SECRET_KEY, invited.secret)
+    try:
+        pem = next(
+            line.call(rpc.ENROLL, iter(()), secret, limit=ENROLMENT_SECONDS), b""
+        )
+    except grpc.RpcError as error:
+        raise line.explain(error.code(), error.details()) from None
+    finally:
+        line.close()
+    if len(pem) > MAX_PEM_BYTES or not _is_certificate_of(key, pem):
+        raise RefusedError(
+            f"the coordinator at {invited.address} sent no certificate for this site"
+        )
+    return bytes(pem)
+
+
+class _Line:
+    """A gRPC channel for one call. A new one for each attempt has no backoff."""
+
+    def __init__(self, identity: Identity, timeout: float) -> None:
+        self._address = parse_address(identity.address)
+        self._proxy = proxy = find_proxy(self._address)
+        options: rpc.Options = [
+            *rpc.list_options(timeout),
+            ("grpc.ssl_target_name_override", certificates.COORDINATOR),
+            ("grpc.use_local_subchannel_pool", 1),
+            ("grpc.enable_retries", 0),  # They keep a copy of what was sent.
+            ("grpc.service_config_disable_resolution", 1),
+            ("grpc.enable_http_proxy", int(proxy is not None)),
+        ]
+        if proxy:
+            options.append(("grpc.http_proxy", f"http://{proxy.address}"))
+        if proxy and proxy.authorization:
+            header = f"Proxy-Authorization:{proxy.authorization}"
+            options.append(("grpc.http_connect_headers", header))
+        credentials = grpc.ssl_channel_credentials(
+            identity.root, identity.key, identity.certificate
+        )
+        # With the scheme, a host named `unix` is still a host.
+        target = f"dns:///{self._address}"
+        self._channel = grpc.secure_channel(target, credentials, options)
+
+    def call(
+        self,
+        method: str,
+        frames: Iterator[bytes],
+        *metadata: tuple[str, bytes],
+        limit: float | None = None,
+    ) -> Any:
+        """Starts a call of at most `limit` seconds, and returns what it receives."""
+        version = (rpc.VERSION_KEY, str(rpc.PROTOCOL_VERSION))
+        start = self._channel.stream_stream(f"/{rpc.SERVICE}/{method}")
+        return start(frames, timeout=limit, metadata=(version, *metadata))
+
+    def explain(self, code: object, details: str | None) -> Exception:
+        """Returns the error for a call that got no answer but this status."""
+        return explain_failure(code, details or "", self._address, self._proxy)
+
+    def close(self) -> None:
+        """Aborts the call, and closes the socket."""
+        self._channel.close()
+
+
+class Connection:
+    """A `Link` to the coordinator. Leaving the `with` block delivers what is queued."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        timeout: float,
+        check: Callable[[dict[str, Any], Layouts], None],
+    ) -> None:
+        self._address, self._timeout = identity.address, timeout
+        self._inbox: queue.SimpleQueue[Message | Exception] = queue.SimpleQueue()
+        self._stream = stream = Stream(timeout, check, self._inbox.put)
+        line = _Line(identity, timeout)
+        stream.release()  # A site has no last words: its errors stay with it.
+        stream.start(line.call(rpc.STREAM, stream.write_frames()), line.close)
+        try:
+            if stream.wait_for_answer():
+                return
+        except BaseException:
+            stream.end(ClosedError())
+            raise
+        stream.join()
+        ending: Any = stream.ending
+        if isinstance(ending, grpc.RpcError):
+            raise line.explain(ending.code(), ending.details())
+        is_silent = isinstance(ending, TimeoutError)
+        raise line.explain(None, "timed out" if is_silent else "socket closed")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        try:
+            self._stream.begin_close()
+            self._stream.wait_for_end()
+        finally:
+            self._stream.end(ClosedError())
+        self._stream.join()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it has ended. `receive` still returns what arrived before that."""
+        return self._stream.ending is not None
+
+    @property
+    def num_sent_bytes(self) -> int:
+        """An estimate of the bytes that have left this machine on this connection.
+
+        It includes the handshake, heartbeats, acknowledgements and all headers, but
+        not the messages that are still queued.
+        """
+        return self._stream.num_sent_bytes
+
+    def send(self, message: Message) -> None:
+        """Queues a message without blocking, or drops it if the connection is lost."""
+        self._stream.send(message)
+
+    def receive(self) -> Message:
+        """Blocks until the coordinator's next message arrives.
+
+        Raises:
+            ConnectionError: If the connection is lost or closed.
+            RefusedError: If the coordinator has dropped this site, or has sent what is
+                malformed or makes `check` raise `ValueError`. Any other error of
+                `check` is raised as it is.
+        """
+        content = self._inbox.get()
+        if isinstance(content, Message):
+            self._stream.mark_read()
+            return content
+        self._inbox.put(content)  # for the next call
+        raise self._explain(content)
+
+    def _explain(self, ending: Any) -> Exception:
+        coordinator = f"the coordinator at {self._address}"
+        reason = "it has stopped, or the network has failed"
+        if isinstance(ending, grpc.RpcError):
+            details = clean_text(ending.details() or "")
+            if ending.code() == grpc.StatusCode.PERMISSION_DENIED:
+                return RefusedError(f"{coordinator} ended the connection: {details}")
+            if ending.code() == grpc.StatusCode.ABORTED:
+                reason = details
+        elif isinstance(ending, ClosedError):
+            return ConnectionError(f"{coordinator} has closed the connection")
+        elif isinstance(ending, TimeoutError):
+            reason = f"it did not respond for {self._timeout:g} s"
+        elif isinstance(ending, ValueError):
+            return RefusedError(f"{coordinator} {clean_text(str(ending))}")
+        elif not isinstance(ending, EOFError):
+            error: Exception = ending
+            return error
+        return ConnectionError(f"lost {coordinator}: {reason}")
+
+
+def connect(
+    identity: Identity,
+    *,
+    timeout: float,
+    check: Callable[[dict[str, Any], Layouts], None],
+) -> Connection:
+    """Returns a connection that the coordinator has admitted.
+
+    Args:
+        identity: What `enroll` returns.
+        timeout: Seconds of silence after which the connection is lost.
+        check: Called on the connection's own thread before a message's arrays are
+            allocated. It raises `ValueError`, with a phrase to follow "the
+            coordinator", to end the connection.
+
+    Raises:
+        UnreachableError: If the coordinator cannot be reached now.
+        RefusedError: If it refuses this site, or has another fingerprint.
+    """
+    return Connection(identity, timeout, check)

@@ -1,0 +1,274 @@
+"""One end of a connection: messages in frames, heartbeats, and an orderly end.
+
+A frame is one gRPC message, and its first byte says what follows:
+
+    DATA   the next bytes of a message, which begins and ends with a frame
+    BEAT   how many DATA frames the sender has read, and its timeout in seconds
+    BYE    nothing; the other end has then read everything, and ends the call
+
+Any frame is a sign of life, and frames are small, so a large message on a slow link is
+no silence. Each end starts with a BEAT, and then beats as the other's timeout requires.
+"""
+
+import collections
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from diamond.runtime.federation.network import limits, traffic
+from diamond.runtime.islands.messages import (
+    Layouts,
+    MalformedError,
+    Message,
+    decode_message,
+    encode_message,
+)
+
+DATA, BEAT, BYE = b"D", b"H", b"B"
+BEAT_FIELDS = struct.Struct(">Qf")
+CHUNK_BYTES = 2**16  # a quarter of a second at 2 Mbit/s
+MAX_FRAME_BYTES = len(DATA) + CHUNK_BYTES
+# After a cut, TCP's backoff may keep a link silent for as long again. With this many
+# beats, a cut of a third of the timeout is still survived.
+BEATS_PER_TIMEOUT = 10
+MIN_BEAT_SECONDS = 0.05
+TICK_SECONDS = 0.25
+LAST_WORDS_SECONDS = 5.0  # for the peer to learn why its stream has ended
+
+
+class ClosedError(Exception):
+    """One of the ends has closed the stream on purpose."""
+
+
+class Stream:
+    """Carries messages over a two-way gRPC call, for a site or for the coordinator.
+
+    The owner gives `write_frames()` to gRPC, and what gRPC receives to `start`.
+
+    Args:
+        timeout: Seconds of silence after which the stream ends with `TimeoutError`.
+        check: Sees a message before its arrays exist. What it raises ends the stream.
+        deliver: Gets each message and, last, the exception that ended the stream. It
+            must not block. The owner calls `mark_read` for each message that it takes.
+
+    Attributes:
+        ending: Why the stream has ended, or None while it is open.
+    """
+
+    def __init__(
+        self,
+        timeout: float,
+        check: Callable[[dict[str, Any], Layouts], None],
+        deliver: Callable[[Message | Exception], None],
+    ) -> None:
+        self._timeout, self._check, self._deliver = timeout, check, deliver
+        self.ending: Exception | None = None
+        self._changed = threading.Condition()  # guards all that follows
+        self._outbox: collections.deque[Iterator[bytes]] = collections.deque()
+        self._unread_sizes: collections.deque[int] = collections.deque()
+        self._is_closing = self._is_listening = self._has_answer = False
+        self._peer_timeout = timeout
+        self._silent_seconds = self._stalled_seconds = 0.0
+        self._num_written = self._num_confirmed = self._num_read = 0  # DATA frames
+        self._frame_bytes = self._acknowledgement_bytes = 0
+        self._has_ended, self._is_released = threading.Event(), threading.Event()
+
+    @property
+    def num_sent_bytes(self) -> int:
+        """An estimate of what this end has sent, with all that the network adds."""
+        return traffic.HANDSHAKE_BYTES + self._frame_bytes + self._acknowledgement_bytes
+
+    def start(self, frames: Iterator[bytes], cancel: Callable[[], object]) -> None:
+        """Starts to read `frames`. `cancel` aborts the call, once it is `release`d."""
+        self._threads = [
+            threading.Thread(target=self._read, args=[frames], daemon=True),
+            threading.Thread(target=self._watch, args=[cancel], daemon=True),
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def send(self, message: Message) -> None:
+        """Queues a message, or drops it if the stream is over."""
+        buffers = encode_message(message)  # here, so that its errors reach the caller
+        with self._changed:
+            if self.ending is None and not self._is_closing:
+                self._outbox.append(_cut_into_frames(buffers))
+                self._changed.notify_all()
+
+    def mark_read(self) -> None:
+        """Makes room for another message."""
+        with self._changed:
+            self._unread_sizes.popleft()
+            self._changed.notify_all()
+
+    def begin_close(self) -> None:
+        """Ends the stream once the peer has read what is queued, or stops reading."""
+        with self._changed:
+            if not self._is_closing:
+                self._is_closing = True
+                self._outbox.append(iter([BYE]))
+                self._changed.notify_all()
+
+    def wait_for_answer(self) -> bool:
+        """Waits for the peer's first beat. Returns False if the stream ends first."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._has_answer or self.ending is not None)
+            return self._has_answer
+
+    def wait_for_end(self) -> None:
+        """Blocks until the stream has ended."""
+        self._has_ended.wait()
+
+    def end(self, ending: Exception) -> None:
+        """Ends the stream at once, unless it has ended. What is queued is lost."""
+        with self._changed:
+            if self.ending is None:
+                # A traceback would keep the arrays of a half-read message alive.
+                self.ending = ending.with_traceback(None)
+                self._outbox.clear()
+                self._deliver(ending)
+                self._changed.notify_all()
+                self._has_ended.set()
+
+    def release(self) -> None:
+        """Lets the call be aborted now, and not `LAST_WORDS_SECONDS` after the end."""
+        self._is_released.set()
+
+    def join(self) -> None:
+        """Waits for the threads of a stream that has ended."""
+        for thread in self._threads:
+            thread.join()
+
+    def write_frames(self) -> Iterator[bytes]:
+        """Yields the frames to send, blocking between them, until the stream ends."""
+        last_beat = -float("inf")
+        while True:
+            with self._changed:
+                if self.ending is not None:
+                    return
+                interval = max(self._peer_timeout / BEATS_PER_TIMEOUT, MIN_BEAT_SECONDS)
+                now = time.monotonic()
+                if now >= last_beat + interval:
+                    last_beat = now
+                    frame = BEAT + BEAT_FIELDS.pack(self._num_read, self._timeout)
+                elif not self._outbox:
+                    self._changed.wait(last_beat + interval - now)
+                    continue
+                elif frame := next(self._outbox[0], b""):
+                    self._num_written += frame.startswith(DATA)
+                else:
+                    self._outbox.popleft()
+                    continue
+                self._frame_bytes += traffic.estimate_frame_bytes(len(frame))
+            yield frame
+
+    def _read(self, frames: Iterator[bytes]) -> None:
+        """Delivers messages until the stream ends."""
+        chunks, chunk, size = self._read_chunks(frames), memoryview(b""), 0
+
+        def read_into(buffer: memoryview) -> None:
+            nonlocal chunk, size
+            size += len(buffer)
+            while buffer:
+                chunk = chunk or next(chunks)
+                count = min(len(buffer), len(chunk))
+                buffer[:count] = chunk[:count]
+                buffer, chunk = buffer[count:], chunk[count:]
+
+        try:
+            while True:
+                size = 0
+                message = decode_message(read_into, self._check)
+                if chunk:
+                    raise MalformedError("it is longer than its header says")
+                with self._changed:
+                    if self.ending is not None:
+                        return
+                    if not self._is_closing:  # or nobody is left to read it
+                        self._unread_sizes.append(size)
+                        self._deliver(message)
+                    del message
+                    self._changed.wait_for(self._may_read)
+        except Exception as error:
+            self.end(error)
+
+    def _may_read(self) -> bool:
+        sizes = self._unread_sizes
+        is_full = (
+            len(sizes) >= limits.MAX_UNREAD_MESSAGES
+            or sum(sizes) >= limits.MAX_UNREAD_BYTES
+        )
+        return not is_full or self._is_closing or self.ending is not None
+
+    def _read_chunks(self, frames: Iterator[bytes]) -> Iterator[memoryview]:
+        """Yields the contents of DATA frames, acts on the others, and never returns."""
+        rate = limits.RateLimit(limits.MESSAGES_PER_SECOND, limits.MESSAGES_PER_SECOND)
+        while self.ending is None:
+            self._silent_seconds, self._is_listening = 0.0, True
+            frame = next(frames, None)
+            self._is_listening = False
+            if frame is None:
+                break
+            size = len(frame)
+            self._acknowledgement_bytes += traffic.estimate_acknowledgement_bytes(size)
+            while size < MAX_FRAME_BYTES and not rate.allows():
+                time.sleep(1 / limits.MESSAGES_PER_SECOND)
+            if frame.startswith(DATA):
+                self._num_read += 1
+                yield memoryview(frame)[len(DATA) :]
+            elif frame.startswith(BEAT) and size == len(BEAT) + BEAT_FIELDS.size:
+                self._hear_beat(*BEAT_FIELDS.unpack_from(frame, len(BEAT)))
+            elif frame == BYE:
+                raise ClosedError
+            else:
+                raise MalformedError("a frame is of no known type")
+        raise EOFError
+
+    def _hear_beat(self, num_confirmed: int, peer_timeout: float) -> None:
+        with self._changed:
+            if self._num_confirmed < num_confirmed <= self._num_written:
+                self._num_confirmed, self._stalled_seconds = num_confirmed, 0.0
+            if 0 < peer_timeout < self._peer_timeout:
+                self._peer_timeout = peer_timeout
+            self._has_answer = True
+            self._changed.notify_all()
+
+    def _watch(self, cancel: Callable[[], object]) -> None:
+        """Ends a silent stream, and aborts the call in the end."""
+        # Counting ticks leaves out the time during which this process was suspended.
+        tick = min(TICK_SECONDS, self._timeout / BEATS_PER_TIMEOUT)
+        while not self._has_ended.wait(tick):
+            self._silent_seconds += tick * self._is_listening
+            self._stalled_seconds += tick * self._is_closing
+            if max(self._silent_seconds, self._stalled_seconds) >= self._timeout:
+                self.end(TimeoutError())
+        self._is_released.wait(LAST_WORDS_SECONDS)
+        cancel()
+
+
+def estimate_sent_bytes(message: Message) -> int:
+    """Returns what sending a message adds to `num_sent_bytes`.
+
+    Example:
+        >>> estimate_sent_bytes(Message({"kind": "done"}))
+        129
+    """
+    num_full, rest = divmod(sum(map(len, encode_message(message))), CHUNK_BYTES)
+    last = traffic.estimate_frame_bytes(len(DATA) + rest) if rest else 0
+    return num_full * traffic.estimate_frame_bytes(MAX_FRAME_BYTES) + last
+
+
+def _cut_into_frames(buffers: Iterable[memoryview]) -> Iterator[bytes]:
+    frame = bytearray(DATA)
+    for buffer in buffers:
+        while buffer:
+            count = MAX_FRAME_BYTES - len(frame)
+            frame += buffer[:count]
+            buffer = buffer[count:]
+            if len(frame) == MAX_FRAME_BYTES:
+                yield bytes(frame)
+                frame = bytearray(DATA)
+    if frame != DATA:
+        yield bytes(frame)

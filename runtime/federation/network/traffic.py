@@ -1,0 +1,31 @@
+"""An estimate of the bytes that a network interface sends for the frames of a stream.
+
+gRPC does not show its socket, so this assumes Ethernet with 1,500-byte packets, IPv4
+and TCP timestamps. It leaves out packets that are sent again after a loss.
+"""
+
+import math
+
+HANDSHAKE_BYTES = 2700  # to open and close TCP, TLS and HTTP/2
+_GRPC_PREFIX_BYTES = 5
+# What each layer adds to each piece, and the most that a piece holds.
+_HTTP2, _TLS, _TCP = (9, 16384), (22, 16284), (66, 1448)
+
+
+def estimate_frame_bytes(num_bytes: int) -> int:
+    """Returns what sending a frame of `num_bytes` costs.
+
+    Example:
+        >>> estimate_frame_bytes(2000)
+        2168
+    """
+    num_bytes += _GRPC_PREFIX_BYTES
+    for overhead, capacity in (_HTTP2, _TLS, _TCP):
+        num_bytes += overhead * math.ceil(num_bytes / capacity)
+    return num_bytes
+
+
+def estimate_acknowledgement_bytes(num_bytes: int) -> int:
+    """Returns what receiving a frame costs: TCP acknowledges every second packet."""
+    overhead, capacity = _TCP
+    return overhead * math.ceil(num_bytes / (2 * capacity))
