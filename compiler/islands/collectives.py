@@ -79,3 +79,10 @@ def evaluate_collective(contributions: Sequence[Contribution]) -> list[Array]:
             for source, target in collective.pairs:
                 results[target] = operands[source]
             return results
+
+
+def loop_back(
+    num_members: int, is_last: bool, contributions: Sequence[Contribution]
+) -> list[Array]:
+    """Evaluates collectives as if all members had made the same contributions."""
+    return [evaluate_collective([c] * num_members)[0] for c in contributions]

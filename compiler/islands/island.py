@@ -20,13 +20,9 @@ import numpy as np
 
 from diamond.compiler.compat import make_mesh
 from diamond.compiler.exchange.contract import Tree
-from diamond.compiler.islands.collectives import (
-    Array,
-    Contribution,
-    evaluate_collective,
-)
+from diamond.compiler.islands.collectives import Array, Contribution, loop_back
 from diamond.compiler.islands.mixer_state import advance_round_counters, fold_residuals
-from diamond.compiler.islands.split_jaxpr import CommunicateFn
+from diamond.compiler.islands.split_jaxpr import CommunicateFn, StartedCall
 from diamond.compiler.islands.step_halves import StepHalves
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
@@ -61,6 +57,14 @@ def uses_outermost_axis(plan: Plan, due: DueExchanges) -> bool:
     return any(name in names and pattern >= 0 for name, pattern in due)
 
 
+class StartedUpdate(NamedTuple):
+    """A step of one `group` whose update half has run up to its collectives."""
+
+    group: Group
+    metrics: Metrics
+    call: StartedCall
+
+
 class PendingStep(NamedTuple):
     """The result of `Island.begin_step`, valid for any group.
 
@@ -70,12 +74,14 @@ class PendingStep(NamedTuple):
         rank: The member's index along the outermost axis.
         gradients: Output of the gradient half, or None if it depends on the group and
             is left to `finish_step`.
+        update: The work of `Island.prepare_exchange`, if any.
     """
 
     state: State
     batch: Batch
     rank: int
     gradients: GradientResult | None
+    update: StartedUpdate | None = None
 
 
 class _GroupStep(NamedTuple):
@@ -100,6 +106,7 @@ class Island:
     Attributes:
         program: Single-member program, used to initialize and evaluate the state.
         full_group: The group of all ranks.
+        context: The plan of that group, bound to the member's mesh.
     """
 
     def __init__(
@@ -116,7 +123,9 @@ class Island:
         sizes = (1, *(axis.size for axis in inner_axes))
         names = tuple(axis.name for axis in plan.axes)
         mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
-        executables = Executables(plan, task, mesh, self._resize_batch(1))
+        executables = Executables(
+            plan, task, mesh, _resize_batch(batch_shapes, self._axis.size, 1)
+        )
         member_plan = replace(
             plan,
             axes=(replace(self._axis, size=1), *inner_axes),
@@ -124,6 +133,7 @@ class Island:
         )
         self.program = Program(scheme, task, member_plan, mesh, executables)
         self._halves = StepHalves(plan, task, mesh)
+        self.context = self._halves.context
         self._group_steps: dict[Group | int, _GroupStep] = {}
         # If a step uses the axis although no exchange is due, its gradient half does.
         self._gradient_communicates = uses_outermost_axis(plan, due=frozenset())
@@ -159,13 +169,25 @@ class Island:
         # Stochastic codecs derive their keys from a round counter. Count the skipped
         # exchanges too, because `randomk` must pick the same indices on all members.
         mixers = dict(state.mixers)
-        for bound in self._halves.context.exchanges:
+        for bound in self.context.exchanges:
             exchange, key = bound.exchange, bound.mixer_key
             num_skipped = exchange.num_due(step) - exchange.num_due(old_step)
             if num_skipped:
                 mixers[key] = advance_round_counters(mixers[key], num_skipped)
         state = state._replace(step=np.asarray(step, np.int32), mixers=mixers)
-        return pending._replace(state=state)
+        return pending._replace(state=state, update=None)
+
+    def has_collectives(self, step: int) -> bool:
+        """Returns whether a step communicates with the other members."""
+        return uses_outermost_axis(self._plan, find_due_exchanges(self._plan, step))
+
+    def prepare_exchange(self, pending: PendingStep, group: Group) -> PendingStep:
+        """Computes what a step will first send to `group`, ahead of `finish_step`."""
+        step = int(pending.state.step)
+        if self._gradient_communicates or not self.has_collectives(step):
+            return pending
+        update = self._start_update(pending, self._find_due(step, group), group, None)
+        return pending._replace(update=update)
 
     def finish_step(
         self,
@@ -187,10 +209,9 @@ class Island:
         """
         state = pending.state
         step = int(state.step)
-        if not uses_outermost_axis(self._plan, find_due_exchanges(self._plan, step)):
+        if not self.has_collectives(step):
             group, communicate = self.full_group, None
-        # Use the group's plan, since fewer members have a shorter gossip cycle.
-        due = find_due_exchanges(self.get_group_plan(group), step)
+        due = self._find_due(step, group)
         arrays, metrics = self._run_remaining_halves(pending, due, group, communicate)
         average, averager = state.average, self.program.executables.average
         if averager is not None:
@@ -202,7 +223,7 @@ class Island:
         state = self.program.init(jax.random.key(0))
         due_sets: dict[Hashable, Sequence[DueExchanges]] = {}
         for group in groups:
-            loopback = partial(_loop_back, len(group))
+            loopback = partial(loop_back, len(group))
             plan = self.get_group_plan(group)
             # Finding the distinct steps scans the whole run. Groups can share the scan
             # unless their cycles of message patterns differ, as they may in gossip.
@@ -237,7 +258,7 @@ class Island:
             return []
 
         halves, mixer_shapes = self._get_group_step(group)
-        due = find_due_exchanges(halves.context.plan, step)
+        due = self._find_due(step, group)
         executables = self.program.executables
         arrays = executables.arrays._replace(mixers=mixer_shapes)
         batch: Batch = executables.batch
@@ -246,8 +267,12 @@ class Island:
             arrays, batch, due, 0, callback
         )
         arrays = arrays._replace(variables=variables)
-        halves.run_update_half(arrays, gradients, due, 0, record)
+        halves.start_update_half(arrays, gradients, due, 0).finish(record)
         return batches
+
+    def _find_due(self, step: int, group: Group) -> DueExchanges:
+        # Use the group's plan, since fewer members have a shorter gossip cycle.
+        return find_due_exchanges(self.get_group_plan(group), step)
 
     def _init_starting_exchanges(self, state: State, step: int) -> State:
         """Initializes the state of exchanges whose schedule phase starts at `step`."""
@@ -277,6 +302,25 @@ class Island:
         communicate: CommunicateFn | None,
     ) -> tuple[StateArrays, Metrics]:
         """Runs the gradient half if it is still outstanding, then the update half."""
+        _, metrics, call = self._start_update(pending, due, group, communicate)
+        arrays = call.finish(communicate)
+        # Between steps, the state always has the shapes of the full group.
+        if group != self.full_group:
+            group_rank = group.index(pending.rank)
+            arrays = self._fold_residuals(
+                arrays, self.full_group, group_rank, len(group)
+            )
+        return arrays, metrics
+
+    def _start_update(
+        self,
+        pending: PendingStep,
+        due: DueExchanges,
+        group: Group,
+        communicate: CommunicateFn | None,
+    ) -> StartedUpdate:
+        if pending.update is not None and pending.update.group == group:
+            return pending.update
         arrays = pending.state.arrays
         halves = self._get_group_step(group).halves
         group_rank = group.index(pending.rank)
@@ -293,20 +337,14 @@ class Island:
             )
         metrics, gradients, variables = gradient_result
         arrays = arrays._replace(variables=variables)
-        arrays = halves.run_update_half(arrays, gradients, due, group_rank, communicate)
-
-        # Between steps, the state always has the shapes of the full group.
-        if group != self.full_group:
-            arrays = self._fold_residuals(
-                arrays, self.full_group, group_rank, len(group)
-            )
-        return arrays, metrics
+        call = halves.start_update_half(arrays, gradients, due, group_rank)
+        return StartedUpdate(group, metrics, call)
 
     def _get_group_step(self, group: Group) -> _GroupStep:
         """Returns the step specialized to `group`, planning it on first use."""
         if group == self.full_group:
             return _GroupStep(self._halves, self.program.executables.arrays.mixers)
-        program, exchanges = self.program, self._halves.context.exchanges
+        program, exchanges = self.program, self.context.exchanges
         # Groups of equal size share a step, unless the mean weights ranks unequally.
         key = group if any(bound.wire.weights for bound in exchanges) else len(group)
         if key not in self._group_steps:
@@ -315,23 +353,14 @@ class Island:
             if task.site_examples:
                 examples = tuple(task.site_examples[rank] for rank in group)
                 task = task._replace(site_examples=examples)
-            plan = plan_scheme(scheme, task, self._resize_batch(len(group)))
+            batch = _resize_batch(self._batch_shapes, self._axis.size, len(group))
+            plan = plan_scheme(scheme, task, batch)
             halves = StepHalves(plan, task, program.mesh)
             shapes = Lowering(halves.context).abstract_state()
             specs = halves.context.specs.state
             mixers = add_shardings(shapes.mixers, specs.mixers, program.mesh)
             self._group_steps[key] = _GroupStep(halves, mixers)
         return self._group_steps[key]
-
-    def _resize_batch(self, num_members: int) -> BatchShapes:
-        """Returns the shapes of a batch made of `num_members` batch shards."""
-        return {
-            name: jax.ShapeDtypeStruct(
-                (shape.shape[0] // self._axis.size * num_members, *shape.shape[1:]),
-                shape.dtype,
-            )
-            for name, shape in self._batch_shapes.items()
-        }
 
     def _fold_residuals(
         self, arrays: StateArrays, new_group: Group, chunk_index: int, group_size: int
@@ -346,15 +375,18 @@ class Island:
         return arrays._replace(mixers={**arrays.mixers, **mixers})
 
 
+def _resize_batch(shapes: BatchShapes, old_size: int, new_size: int) -> BatchShapes:
+    """Returns the shapes of a batch of `new_size` shards instead of `old_size`."""
+    return {
+        name: jax.ShapeDtypeStruct(
+            (x.shape[0] // old_size * new_size, *x.shape[1:]), x.dtype
+        )
+        for name, x in shapes.items()
+    }
+
+
 def _communicate_midstep(
     communicate: CommunicateFn, is_last: bool, contributions: Sequence[Contribution]
 ) -> Sequence[Array]:
     """Communicates for the gradient half, which never sends a step's last batch."""
     return communicate(False, contributions)
-
-
-def _loop_back(
-    num_members: int, is_last: bool, contributions: Sequence[Contribution]
-) -> list[Array]:
-    """Evaluates collectives as if all members had made the same contributions."""
-    return [evaluate_collective([c] * num_members)[0] for c in contributions]

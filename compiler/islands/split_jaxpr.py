@@ -9,7 +9,8 @@ algorithm. Collectives over the other axes stay inside the segments.
 
 An equation goes to segment k if the longest chain of collectives it depends on has
 length k. The collectives between two segments are thus independent of each other and
-need only one round trip.
+need only one round trip. The outputs that depend on no collective leave the first
+segment, so a caller can go on with them while the collectives are under way.
 
 Values in the jaxpr are per-device. Between segments, a value is a global array with one
 leading *device dim* for each mesh axis along which it varies. It is replicated along
@@ -17,8 +18,8 @@ the remaining axes, and so is sent only once for all of their devices.
 """
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -26,26 +27,24 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh, PartitionSpec
 
-from diamond.compiler.compat import get_compiler_options, iter_inner_jaxprs, run_jaxpr
+from diamond.compiler.compat import get_compiler_options, run_jaxpr
 from diamond.compiler.exchange.contract import Tree
+from diamond.compiler.islands.axis_analysis import (
+    COLLECTIVE_KINDS,
+    filter_vars,
+    find_free_vars,
+    find_varying_axes,
+    flatten_axis_names,
+    group_by_depth,
+    list_defined_vars,
+)
 from diamond.compiler.islands.collectives import Array, Contribution
-from diamond.compiler.plan import CollectiveKind
 from diamond.compiler.step.state import add_dims, drop_dims
 
 # Sends one member's contributions to a batch of collectives and blocks until it has the
 # result of each. The flag is true for the last batch of a step.
 CommunicateFn = Callable[[bool, Sequence[Contribution]], Sequence[Array]]
-
-_COLLECTIVE_KINDS: dict[str, CollectiveKind] = {
-    "psum": "all-reduce",
-    "pmax": "all-reduce",
-    "all_gather": "all-gather",
-    "all_to_all": "all-to-all",
-    "reduce_scatter": "reduce-scatter",
-    "ppermute": "collective-permute",
-}
-# Primitives whose result is replicated along the axes they communicate over.
-_REPLICATING_PRIMITIVES = {"psum", "pmax", "all_gather"}
+UNKNOWN = object()  # stands for an output that depends on a collective
 
 
 class Segment(NamedTuple):
@@ -53,6 +52,7 @@ class Segment(NamedTuple):
 
     Attributes:
         run: Maps the values of `inputs` to the values of `live_outputs + operands`.
+            The first segment appends the jaxpr's outputs that it can compute.
         inputs: Variables that the segment reads but does not define.
         live_outputs: Variables defined here and needed by later segments.
         operands: The single input of each of `collectives`.
@@ -66,12 +66,19 @@ class Segment(NamedTuple):
     collectives: Sequence[JaxprEqn]
 
 
-class _EquationGroups(NamedTuple):
-    """The equations of a jaxpr, keyed by the index of their segment."""
+class StartedCall(NamedTuple):
+    """A call of a `SplitJaxpr` that has run up to its first collectives.
 
-    local_equations: dict[int, list[JaxprEqn]]
-    collectives: dict[int, list[JaxprEqn]]
-    rank_vars: list[Var]  # outputs of `axis_index` along the split axis
+    Attributes:
+        outputs: The call's outputs, with `UNKNOWN` for those that are yet to come.
+        num_batches: Number of batches of collectives.
+        finish: Runs the rest and returns all outputs. It can be called again if the
+            communication raises.
+    """
+
+    outputs: Tree
+    num_batches: int
+    finish: Callable[[CommunicateFn | None], Tree]
 
 
 class SplitJaxpr:
@@ -106,22 +113,33 @@ class SplitJaxpr:
         self._body, self._mesh = body, mesh
         self._in_specs = dict(zip(body.invars, in_specs, strict=True))
         self._constants = dict(zip(body.constvars, constants, strict=True))
-        self._varying_axes = _find_varying_axes(body, in_specs, inner_axes)
-        local_equations, collectives, self._rank_vars = _group_by_depth(
-            body, split_axis
-        )
+        self._varying_axes = find_varying_axes(body, in_specs, inner_axes)
+        local_equations, collectives, self._rank_vars = group_by_depth(body, split_axis)
+
+        self._out_specs, self._out_treedef = jax.tree.flatten(out_specs)
+        late_vars = {
+            var
+            for depth, equations in collectives.items()
+            for var in list_defined_vars([*equations, *local_equations[depth + 1]])
+        }
+        self._is_early = [
+            bool(collectives) and late_vars.isdisjoint(filter_vars([atom]))
+            for atom in body.outvars
+        ]
+        results = list(zip(body.outvars, self._out_specs, strict=True))
+        early = [x for i, x in enumerate(results) if self._is_early[i]]
+        late = [x for i, x in enumerate(results) if not self._is_early[i]]
 
         final_equations = local_equations[len(collectives)]
-        inputs = _find_free_vars(final_equations, body.outvars)
+        inputs = find_free_vars(final_equations, [atom for atom, _ in late])
         donate_argnums: tuple[int, ...] = ()
         if not collectives:
             # Donation is positional, so the jaxpr's inputs must come first, in order.
             inputs = [*body.invars, *(v for v in inputs if v not in self._in_specs)]
             donate_argnums = tuple(range(num_donated))
-        flat_specs, self._out_treedef = jax.tree.flatten(out_specs)
-        self._final_inputs, self._out_specs = inputs, flat_specs
+        self._final_inputs = inputs
         self._run_final = self._compile(
-            final_equations, inputs, body.outvars, flat_specs, donate_argnums
+            final_equations, inputs, [], late, donate_argnums
         )
 
         # Build backwards, so that each segment returns only values that are read later.
@@ -129,10 +147,11 @@ class SplitJaxpr:
         live_vars = set(inputs)
         for depth in reversed(range(len(collectives))):
             equations = local_equations[depth]
-            outputs = [v for v in _list_defined_vars(equations) if v in live_vars]
-            operands = _filter_vars([eqn.invars[0] for eqn in collectives[depth]])
-            inputs = _find_free_vars(equations, operands)
-            run = self._compile(equations, inputs, [*outputs, *operands])
+            outputs = [v for v in list_defined_vars(equations) if v in live_vars]
+            operands = filter_vars([eqn.invars[0] for eqn in collectives[depth]])
+            finals = [] if depth else early
+            inputs = find_free_vars(equations, [*operands, *(a for a, _ in finals)])
+            run = self._compile(equations, inputs, [*outputs, *operands], finals)
             segment = Segment(run, inputs, outputs, operands, collectives[depth])
             self._segments.insert(0, segment)
             live_vars.update(inputs)
@@ -149,32 +168,55 @@ class SplitJaxpr:
             rank: The value of `axis_index` along the split axis.
             communicate: Performs the collectives. May be None if there are none.
         """
+        return self.start(args, rank).finish(communicate)
+
+    def start(self, args: Tree, rank: int) -> StartedCall:
+        """Runs the part of a call that precedes its collectives, if it has any."""
         env = self._constants | dict.fromkeys(self._rank_vars, np.int32(rank))
         env.update(zip(self._in_specs, jax.tree.leaves(args), strict=True))
-        if communicate is not None and not self._segments:
-            # A group of one may have no collectives, but the coordinator still expects
-            # a message from it.
-            communicate(True, [])
-        if is_abstract(args):
-            return self._trace(communicate)
-        for segment in self._segments:
+        outputs = [UNKNOWN] * len(self._is_early)
+        operands: Sequence[jax.Array] = ()
+        if self._segments and not is_abstract(args):
+            operands, early = _run_segment(self._segments[0], env)
+            remaining = iter(early)
+            outputs = [next(remaining) if x else UNKNOWN for x in self._is_early]
+        finish = partial(self._finish, env, operands, outputs)
+        return StartedCall(
+            jax.tree.unflatten(self._out_treedef, outputs),
+            len(self._segments),
+            self._trace if is_abstract(args) else finish,
+        )
+
+    def _finish(
+        self,
+        env: dict[Var, Any],
+        operands: Sequence[jax.Array],
+        outputs: Sequence[Any],
+        communicate: CommunicateFn | None,
+    ) -> Tree:
+        self._report_no_collectives(communicate)
+        for depth, segment in enumerate(self._segments):
             assert communicate is not None
-            outputs = segment.run(*(env[var] for var in segment.inputs))
-            num_live = len(segment.live_outputs)
-            env.update(zip(segment.live_outputs, outputs[:num_live], strict=True))
-            # Operands stay out of `env`: an input of the jaxpr can be an operand too,
-            # and later segments expect inputs without device dims.
-            operands = map(np.asarray, outputs[num_live:])
+            if depth:
+                operands, _ = _run_segment(segment, env)
             num_dims = [self._num_device_dims(var) for var in segment.operands]
-            collectives = segment.collectives
-            contributions = list(map(_to_contribution, collectives, operands, num_dims))
+            collectives, on_host = segment.collectives, map(np.asarray, operands)
+            contributions = list(map(_to_contribution, collectives, on_host, num_dims))
             results = communicate(segment is self._segments[-1], contributions)
             arrays = map(_from_result, collectives, results, num_dims)
-            env.update(zip(_list_defined_vars(collectives), arrays, strict=True))
-        outputs = self._run_final(*(env[var] for var in self._final_inputs))
+            env.update(zip(list_defined_vars(collectives), arrays, strict=True))
+        late = iter(self._run_final(*(env[var] for var in self._final_inputs)))
+        outputs = [next(late) if output is UNKNOWN else output for output in outputs]
         return jax.tree.unflatten(self._out_treedef, outputs)
 
+    def _report_no_collectives(self, communicate: CommunicateFn | None) -> None:
+        # A group of one may have no collectives, but the coordinator still expects a
+        # message from it.
+        if communicate is not None and not self._segments:
+            communicate(True, [])
+
     def _trace(self, communicate: CommunicateFn | None) -> Tree:
+        self._report_no_collectives(communicate)
         sizes = self._mesh.shape
         for segment in self._segments:
             assert communicate is not None
@@ -191,7 +233,7 @@ class SplitJaxpr:
         def to_global(aval: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
             shape = list(aval.shape)
             for dim, axes in enumerate(spec):
-                shape[dim] *= math.prod(sizes[a] for a in _flatten_axis_names(axes))
+                shape[dim] *= math.prod(sizes[a] for a in flatten_axis_names(axes))
             return jax.ShapeDtypeStruct(shape, aval.dtype)
 
         avals = [var.aval for var in self._body.outvars]
@@ -205,15 +247,16 @@ class SplitJaxpr:
         self,
         equations: Sequence[JaxprEqn],
         inputs: Sequence[Var],
-        outputs: Sequence[Any],
-        out_specs: Sequence[PartitionSpec] | None = None,
+        intermediates: Sequence[Var],
+        finals: Sequence[tuple[Any, PartitionSpec]],
         donate_argnums: tuple[int, ...] = (),
     ) -> Callable[..., Sequence[Any]]:
         """Wraps `equations` in `shard_map` and `jit`.
 
-        Intermediate values enter and leave with device dims. `out_specs` is given only
-        for the final segment, whose outputs already have their final layout.
+        Intermediate values enter and leave with device dims. They are followed by
+        `finals`, outputs of the jaxpr with their specs, which have their final layout.
         """
+        outputs = [*intermediates, *(atom for atom, _ in finals)]
         jaxpr = self._body.replace(
             constvars=[], invars=inputs, outvars=outputs, eqns=equations
         )
@@ -224,20 +267,18 @@ class SplitJaxpr:
                 if var not in self._in_specs:
                     values[i] = drop_dims(values[i], self._num_device_dims(var))
             results = list(run_jaxpr(jaxpr, values))
-            if out_specs is None:
-                for i, var in enumerate(outputs):
-                    results[i] = add_dims(results[i], self._num_device_dims(var))
+            for i, var in enumerate(intermediates):
+                results[i] = add_dims(results[i], self._num_device_dims(var))
             return tuple(results)
 
         def device_spec(var: Var) -> PartitionSpec:
             return PartitionSpec(*self._varying_axes[var])
 
-        result_specs = map(device_spec, outputs) if out_specs is None else out_specs
         mapped = jax.shard_map(
             run,
             mesh=self._mesh,
             in_specs=tuple(self._in_specs.get(var, device_spec(var)) for var in inputs),
-            out_specs=tuple(result_specs),
+            out_specs=(*map(device_spec, intermediates), *(spec for _, spec in finals)),
             check_vma=False,
         )
         options = get_compiler_options(self._mesh)
@@ -249,73 +290,17 @@ def is_abstract(args: Tree) -> bool:
     return isinstance(jax.tree.leaves(args)[0], jax.ShapeDtypeStruct)
 
 
-def inline_calls(traced: Any, axis_env: Sequence[tuple[str, int]]) -> Any:
-    """Replaces each `jit` call that uses a mesh axis with the equations inside it.
-
-    `SplitJaxpr` can only cut between top-level equations, and it depends on JAX's
-    version whether `jit(inline=True)` leaves a call in a jaxpr.
-
-    Args:
-        traced: A result of `jax.make_jaxpr`.
-        axis_env: The names and sizes of the axes that it was traced with.
-    """
-
-    # Inner axes count too: all outputs of a call would seem to vary along them.
-    def should_inline(equation: JaxprEqn) -> bool:
-        return equation.primitive.name == "jit" and bool(_find_axis_names(equation))
-
-    def run(*arguments: jax.Array) -> Sequence[jax.Array]:
-        return run_jaxpr(traced.jaxpr, [*traced.consts, *arguments], should_inline)
-
-    if not any(map(should_inline, traced.jaxpr.eqns)):
-        return traced
-    return jax.make_jaxpr(run, axis_env=axis_env)(*traced.in_avals)
-
-
-def _group_by_depth(body: Jaxpr, split_axis: str) -> _EquationGroups:
-    """Assigns each equation to the first segment in which its inputs are known."""
-    groups = _EquationGroups(defaultdict(list), defaultdict(list), [])
-    depths: dict[Var, int] = defaultdict(int)
-    for equation in body.eqns:
-        name = equation.primitive.name
-        depth = max((depths[v] for v in _filter_vars(equation.invars)), default=0)
-        if split_axis not in _find_axis_names(equation):
-            groups.local_equations[depth].append(equation)
-        elif name == "axis_index":
-            # The axis has size 1 on the member's mesh, so the compiled index would
-            # always be 0. `SplitJaxpr` passes the real rank as an input instead.
-            groups.rank_vars.extend(equation.outvars)
-        elif name in _COLLECTIVE_KINDS:
-            groups.collectives[depth].append(equation)
-            depth += 1
-        else:
-            raise ValueError(
-                f"collectives over `{split_axis}` are unsupported inside `{name}`"
-            )
-        depths |= dict.fromkeys(equation.outvars, depth)
-    return groups
-
-
-def _find_varying_axes(
-    body: Jaxpr, in_specs: Sequence[PartitionSpec], inner_axes: Sequence[str]
-) -> dict[Var, tuple[str, ...]]:
-    """Returns, for each variable, the inner mesh axes along which it may vary."""
-    varying: dict[Var, set[str]] = {var: set() for var in body.constvars}
-    for var, spec in zip(body.invars, in_specs, strict=True):
-        varying[var] = _flatten_axis_names(*spec)
-    for equation in body.eqns:
-        axes = {name for var in _filter_vars(equation.invars) for name in varying[var]}
-        if equation.primitive.name in _REPLICATING_PRIMITIVES:
-            axes -= _find_axis_names(equation)
-        else:
-            # Any other use of an axis, e.g. `axis_index` or a loop that contains a
-            # collective, is conservatively assumed to make the result vary.
-            axes |= _find_axis_names(equation)
-        varying |= dict.fromkeys(equation.outvars, axes)
-    return {
-        var: tuple(name for name in inner_axes if name in axes)
-        for var, axes in varying.items()
-    }
+def _run_segment(
+    segment: Segment, env: dict[Var, Any]
+) -> tuple[Sequence[jax.Array], Sequence[jax.Array]]:
+    """Adds a segment's live values to `env`, and returns its operands and outputs."""
+    values = segment.run(*(env[var] for var in segment.inputs))
+    num_live = len(segment.live_outputs)
+    env.update(zip(segment.live_outputs, values[:num_live], strict=True))
+    # Operands stay out of `env`: an input of the jaxpr can be an operand too, and later
+    # segments expect inputs without device dims.
+    end = num_live + len(segment.operands)
+    return values[num_live:end], values[end:]
 
 
 def _to_contribution(
@@ -339,7 +324,7 @@ def _to_contribution(
         operand = np.moveaxis(operand, dim, 0)
     pairs = tuple(params.get("perm", ()))
     return Contribution(
-        _COLLECTIVE_KINDS[name], operand, is_max=name == "pmax", pairs=pairs
+        COLLECTIVE_KINDS[name], operand, is_max=name == "pmax", pairs=pairs
     )
 
 
@@ -355,35 +340,3 @@ def _from_result(equation: JaxprEqn, array: Array, num_device_dims: int) -> Arra
     if params["tiled"]:
         array = array.reshape(*array.shape[:dim], -1, *array.shape[dim + 2 :])
     return array
-
-
-def _list_defined_vars(equations: Sequence[JaxprEqn]) -> list[Var]:
-    return [var for equation in equations for var in equation.outvars]
-
-
-def _find_free_vars(equations: Sequence[JaxprEqn], results: Sequence[Any]) -> list[Var]:
-    """Returns the variables read by `equations` or `results` but defined elsewhere."""
-    defined = set(_list_defined_vars(equations))
-    atoms = [v for equation in equations for v in equation.invars] + list(results)
-    return [v for v in dict.fromkeys(_filter_vars(atoms)) if v not in defined]
-
-
-def _filter_vars(atoms: Sequence[Any]) -> list[Var]:
-    """Returns the variables among `atoms`, skipping literals."""
-    return [atom for atom in atoms if isinstance(atom, Var)]
-
-
-def _find_axis_names(equation: JaxprEqn) -> set[str]:
-    """Returns the mesh axes used by an equation, including its nested jaxprs."""
-    params = equation.params
-    names = _flatten_axis_names(params.get("axes"), params.get("axis_name"))
-    for jaxpr in iter_inner_jaxprs(equation):
-        for inner_equation in jaxpr.eqns:
-            names |= _find_axis_names(inner_equation)
-    return names
-
-
-def _flatten_axis_names(*axes: object) -> set[str]:
-    """Collects names from arguments that are None, an axis or a sequence of axes."""
-    # Reductions such as `reduce_sum` also have an `axes` parameter, holding integers.
-    return {name for name in jax.tree.leaves(axes) if isinstance(name, str)}

@@ -13,17 +13,18 @@ axis. Each half is specialized to the set of exchanges that are due in a step.
 """
 
 from collections.abc import Callable
-from typing import TypeVar
+from functools import partial
 
 import jax
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, get_compiler_options
 from diamond.compiler.exchange.contract import Tree
+from diamond.compiler.islands.axis_analysis import inline_calls
 from diamond.compiler.islands.split_jaxpr import (
     CommunicateFn,
     SplitJaxpr,
-    inline_calls,
+    StartedCall,
     is_abstract,
 )
 from diamond.compiler.passes.count_memory import list_gradient_tensors
@@ -36,9 +37,8 @@ from diamond.compiler.step.member_step import apply_gradients, compute_gradients
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task
 
-T = TypeVar("T")
-# Called like a `SplitJaxpr`, with `args = (arrays, batch_or_gradients)`.
-StepHalfFn = Callable[[Tree, int, CommunicateFn | None], T]
+# Called like a `SplitJaxpr`, with `args = (arrays, batch)`.
+GradientFn = Callable[[Tree, int, CommunicateFn | None], Tree]
 
 
 class StepHalves:
@@ -71,8 +71,8 @@ class StepHalves:
             self._gradient_specs = self.context.frozen.drop_gradients(
                 self.context.specs.per_replica
             )
-        self._gradient_fns: dict[DueExchanges, StepHalfFn[Tree]] = {}
-        self._update_fns: dict[DueExchanges, StepHalfFn[StateArrays]] = {}
+        self._gradient_fns: dict[DueExchanges, GradientFn] = {}
+        self._update_fns: dict[DueExchanges, SplitJaxpr] = {}
 
     def run_gradient_half(
         self,
@@ -92,15 +92,13 @@ class StepHalves:
         outputs = self._gradient_fns[due]((arrays, batch), rank, communicate)
         return GradientResult(*outputs)
 
-    def run_update_half(
-        self,
-        arrays: StateArrays,
-        gradients: Params,
-        due: DueExchanges,
-        rank: int,
-        communicate: CommunicateFn | None,
-    ) -> StateArrays:
-        """Applies the gradients. Donates `arrays` unless the step communicates."""
+    def start_update_half(
+        self, arrays: StateArrays, gradients: Params, due: DueExchanges, rank: int
+    ) -> StartedCall:
+        """Begins to apply the gradients. The call's outputs are the new `arrays`.
+
+        Finishing it donates `arrays`, unless the step communicates.
+        """
         context = self.context
 
         def body(arrays: StateArrays, operands: Tree) -> StateArrays:
@@ -135,12 +133,15 @@ class StepHalves:
                 out_specs=specs,
                 num_donated=len(jax.tree.leaves(arrays)),
             )
-        arrays = self._update_fns[due](args, rank, communicate)
-        return context.frozen.join_state(arrays, frozen)
+        outputs, num_batches, finish = self._update_fns[due].start(args, rank)
+        join = partial(context.frozen.join_state, frozen=frozen)
+        return StartedCall(
+            join(outputs), num_batches, lambda communicate: join(finish(communicate))
+        )
 
     def _build_gradient_fn(
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
-    ) -> StepHalfFn[Tree]:
+    ) -> GradientFn:
         context, specs = self.context, self.context.specs
         exchanges = context.select_due(due)
         if context.partition is not None:

@@ -3,7 +3,7 @@
 A member is a process that trains one model replica. For each round, the coordinator
 sends it an `Instruction` with batch shards to train on. The round's last step usually
 has collectives across members, which the coordinator evaluates. See `protocol` for the
-messages.
+messages, and `run_ahead` for the steps that a member takes while it waits for them.
 
 The coordinator can interrupt a member that is blocked in the middle of a step. Such
 replies are raised as exceptions, which unwind to the point where work resumes.
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import jax
 
 from diamond.compiler.islands.collectives import Contribution
-from diamond.compiler.islands.island import Island
+from diamond.compiler.islands.island import Island, PendingStep
 from diamond.compiler.islands.server import set_schedule_step
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.data import Batch, Prefetcher
@@ -23,6 +23,7 @@ from diamond.runtime.islands.messages import Array, Message
 from diamond.runtime.islands.rounds import protocol
 from diamond.runtime.islands.rounds.duties import Duties
 from diamond.runtime.islands.rounds.protocol import Instruction
+from diamond.runtime.islands.rounds.run_ahead import RunAhead
 from diamond.runtime.islands.rounds.state_transfer import (
     export_replica,
     reset_drift_correction,
@@ -61,6 +62,7 @@ class RoundMember:
         """
         program = self._island.program
         while True:
+            self._ahead = RunAhead(self._island, self._duties.read_shard)
             self._state = program.init(jax.random.key(program.scheme.train.seed))
             self._link.send(self._duties.announce())
             try:
@@ -96,18 +98,12 @@ class RoundMember:
 
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""
-        if instruction.rank in instruction.newcomers:
-            self._state = reset_private_state(self._state, self._axis.name)
-        elif instruction.newcomers:
-            self._state = reset_drift_correction(self._state, self._axis.name)
-        optimizer = set_schedule_step(self._state.optimizer, instruction.step)
-        self._state = self._state._replace(optimizer=optimizer)
-
+        metrics = self._take_lead(instruction)
         ids = instruction.shard_ids
         with Prefetcher(
-            lambda i: self._duties.read_shard(ids[i]), 0, len(ids)
+            lambda i: self._duties.read_shard(ids[i]), len(metrics), len(ids)
         ) as batches:
-            metrics = [self._take_step(batch) for batch in batches]
+            metrics += [self._take_step(batch) for batch in batches]
 
         # A late member has joined a later round by now, so reread the instruction.
         losses = [read_loss(m, self._instruction.step) for m in metrics]
@@ -116,11 +112,30 @@ class RoundMember:
         frozen = self._island.program.executables.frozen
         replica = export_replica(self._state, frozen) if sends_replica else []
         self._link.send(Message({"kind": "done", "losses": losses}, replica))
+        self._ahead.end_round(self._state, self._instruction.group)
+
+    def _take_lead(self, instruction: Instruction) -> list[Metrics]:
+        """Starts a round, and returns the metrics of its steps that were run ahead."""
+        if lead := self._ahead.start_round(instruction):
+            self._state = lead.pending.state  # frees the state that was kept
+            return [*lead.metrics, self._finish_step(lead.pending)]
+        if instruction.rank in instruction.newcomers:
+            self._state = reset_private_state(self._state, self._axis.name)
+        elif instruction.newcomers:
+            self._state = reset_drift_correction(self._state, self._axis.name)
+        optimizer = set_schedule_step(self._state.optimizer, instruction.step)
+        self._state = self._state._replace(optimizer=optimizer)
+        return []
 
     def _take_step(self, batch: Batch) -> Metrics:
-        """Takes one step, retrying its collectives whenever the group changes."""
-        pending = self._island.begin_step(self._state, batch, self._instruction.rank)
+        rank = self._instruction.rank
+        return self._finish_step(self._island.begin_step(self._state, batch, rank))
+
+    def _finish_step(self, pending: PendingStep) -> Metrics:
+        """Finishes a step, retrying its collectives whenever the group changes."""
         while True:
+            pending = self._island.prepare_exchange(pending, self._instruction.group)
+            self._ahead.start_exchange(pending)
             try:
                 self._state, metrics = self._island.finish_step(
                     pending, self._instruction.group, self._communicate
@@ -135,6 +150,7 @@ class RoundMember:
         """Performs a batch of collectives through the coordinator."""
         attempt = self._instruction.attempt
         self._link.send(protocol.encode_contributions(contributions, attempt, is_last))
+        self._ahead.work()
         return self._receive().arrays
 
     def _receive(self) -> Message:

@@ -10,7 +10,8 @@ from flax import nnx
 from jax.sharding import Mesh, PartitionSpec
 
 import diamond
-from diamond.compiler.islands.split_jaxpr import SplitJaxpr, inline_calls
+from diamond.compiler.islands.axis_analysis import inline_calls
+from diamond.compiler.islands.split_jaxpr import SplitJaxpr
 from diamond.compiler.step import replica_gradient
 from diamond.dsl.vocabulary import Local, NoCompression
 from tests.compiler.islands.test_island import STEPS, train_islands
