@@ -4,7 +4,7 @@ run.json        marks the directory as a run: name, length and stopping rule
 run.lock        held by rank 0 while it trains
 restarts.lock   held by a supervisor that has restarted its workers
 crash.json      cause of the last worker crash
-events.jsonl    changes to the set of participating hosts
+events.jsonl    changes to the set of hosts, or all that a coordinator saw and decided
 metrics.jsonl   training losses and evaluations
 sent.json       bytes sent in the last 24 hours, if the run has a daily quota
 inputs.json     preprocessing and pretrained-model files, for inference and export
@@ -38,6 +38,8 @@ LEDGER_FILE = "sent.json"
 INPUTS_FILE = "inputs.json"
 MAX_INPUTS_BYTES = 256 * 2**20
 MAX_MANIFEST_BYTES = 2**26
+# Recent checkpoints to retain. The older one is a fallback if the newest is corrupt.
+MAX_TO_KEEP = 2
 
 
 def format_step_name(step: int) -> str:
@@ -117,9 +119,15 @@ class RunDirectory:
         return False
 
     def write_info(
-        self, name: str, steps: int | None = None, stop: Patience | None = None
+        self,
+        name: str,
+        steps: int | None = None,
+        stop: Patience | None = None,
+        num_members: int | None = None,
     ) -> None:
         """Records the run's name, length and stopping rule for `diamondc status`.
+
+        `num_members` is the number of ranks of a run with a coordinator.
 
         Raises:
             SetupError: If writing fails.
@@ -129,6 +137,8 @@ class RunDirectory:
             info["steps"] = steps
         if stop is not None:
             info["stop"] = format_term(stop)
+        if num_members is not None:
+            info["members"] = num_members
         text = json.dumps(info) + "\n"
         with wrap_os_errors(f"{self.path} cannot be used: `{RUN_INFO_FILE}`"):
             files.write_atomic(self.path, RUN_INFO_FILE, text.encode())

@@ -1,4 +1,4 @@
-"""Parses and validates JSON from run directories, downloads and sockets.
+"""Parses and validates JSON from run directories, downloads and sockets, and writes it.
 
 Malformed input raises only `ValueError` or `TypeError`, which callers turn into a
 message that names its source.
@@ -38,3 +38,14 @@ def check_type(cls: type[T], value: Any) -> T:
     if type(value) is not cls:
         raise TypeError(f"{type(value).__name__}, not {cls.__name__}")
     return value
+
+
+def to_json_line(data: Any) -> str:
+    """Serializes `data` as one line of strict JSON, with null for non-finite floats.
+
+    Example:
+        >>> to_json_line({"loss": float("nan"), "step": 3})
+        '{"loss": null, "step": 3}'
+    """
+    # Only the decoder has a hook for NaN and the infinities.
+    return json.dumps(json.loads(json.dumps(data), parse_constant=lambda _: None))

@@ -58,6 +58,7 @@ ROOMS = {
         "outputs",
         "lock",
         "run_layout",
+        "event_log",
         "progress",
         "progress_bar",
         "data",
@@ -145,8 +146,8 @@ def test_no_files_import_each_other_in_a_circle():
     names = {"diamond." + _module_of(path): path for path in files}
     graph = {name: modules_of(path) & set(names) for name, path in names.items()}
     # Imports are found both by name and out of a folder.
-    assert graph["diamond.runtime.islands.journal"] >= {
-        "diamond.runtime.failures",
+    assert graph["diamond.runtime.event_log"] >= {
+        "diamond.runtime.run_layout",
         "diamond.runtime.files",
     }
     tuple(TopologicalSorter(graph).static_order())

@@ -40,10 +40,8 @@ from diamond.runtime.checkpoints.manifest import (
 from diamond.runtime.checkpoints.reader import CheckpointReader, wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE, Peers
+from diamond.runtime.run_layout import MAX_TO_KEEP
 from diamond.runtime.visibility import is_listed, refresh
-
-# Recent steps to retain. The older one is a fallback if the newest is corrupt.
-MAX_TO_KEEP = 2
 
 
 class CheckpointStore(CheckpointReader):
@@ -220,7 +218,7 @@ class CheckpointStore(CheckpointReader):
             with wrap_io_errors(failure):
                 finish_write()
                 # Rotate after committing, so that a crash never leaves too few steps.
-                self._peers.run_on_first(lambda: self._rotate(best_step))
+                self._peers.run_on_first(lambda: self._rotate(step, best_step))
 
         return finish
 
@@ -292,10 +290,11 @@ class CheckpointStore(CheckpointReader):
                 if later_step > step:
                     _discard_step(self.path(later_step))
 
-    def _rotate(self, best_step: int | None) -> None:
+    def _rotate(self, step: int, best_step: int | None) -> None:
         """Deletes old steps, and then the frozen weights that only they needed."""
         for old_step in self.all_steps()[:-MAX_TO_KEEP]:
-            if old_step != best_step:
+            # A slow member of an island run knows nothing of the steps after its own.
+            if old_step != best_step and old_step < step:
                 _discard_step(self.path(old_step))
         with contextlib.suppress(SetupError):  # A step that is unreadable may need any.
             for path in list(self.directory.glob("frozen-*")):

@@ -214,7 +214,8 @@ def launch(**values: Any) -> None:
     if args.engine == "actors":
         from diamond.runtime.cli.launch_actors import launch_actors
 
-        args.reject(*MESH_FLAGS, *TRAINING_FLAGS, reason="needs the mesh engine")
+        flags = [flag for flag in TRAINING_FLAGS if flag != "--tensorboard"]
+        args.reject(*MESH_FLAGS, *flags, reason="needs the mesh engine")
         launch_actors(scheme, run_dir, args)
     else:
         _launch_mesh(scheme, run_dir, args)

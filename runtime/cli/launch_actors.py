@@ -12,19 +12,18 @@ import sys
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime import lock
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
-from diamond.runtime.cli.output import print_json, print_summary
+from diamond.runtime.cli.result import print_result
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.islands.transports.processes import ProcessTransport
 from diamond.runtime.progress import Progress
 from diamond.runtime.progress_bar import open_progress
-from diamond.runtime.training.metrics import format_metrics
+from diamond.runtime.training.tensorboard import tensorboard
 
 
 def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
@@ -48,7 +47,7 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
             "replica of the outermost axis needs one host"
         )
     progress = open_progress(sys.stderr)
-    result = launch_islands(
+    result, counts, wire_bytes = launch_islands(
         scheme,
         _make_transport(scheme, run_dir, args, progress),
         progress,
@@ -57,19 +56,9 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         min_members=min_hosts or 1,
         num_spares=args.num_spares or 0,
         max_restarts=args.max_restarts,
+        log=tensorboard(run_dir / "tensorboard") if args.tensorboard else None,
     )
-    if args.output_format == "json":
-        print_json(result)
-        return
-    rows = {
-        "steps": f"{result['steps']:,}",
-        "held-out": format_metrics(result["metrics"]),
-        "lost": format_count(result["lost_members"], "member"),
-        "checkpoint": result["checkpoint"],
-    }
-    if num_dropped := result["dropped_gradients"]:
-        rows["dropped"] = f"{num_dropped:,} gradients, late or redundant"
-    print_summary(scheme.name, rows)
+    print_result(scheme.name, result, wire_bytes, args.output_format, counts)
 
 
 def _make_transport(

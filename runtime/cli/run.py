@@ -6,27 +6,20 @@ matters: the scheme is checked before the slow JAX import, and the cluster is jo
 before JAX initializes its devices.
 """
 
-import dataclasses
 import sys
-from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
-from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
+from diamond.runtime.cli.result import print_result
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
 from diamond.runtime.visibility import is_listed
-
-if TYPE_CHECKING:
-    from diamond.runtime.training.result import TrainingResult
-
 
 RESIZE_NEEDS_MESH = (
     "--resize only works with the mesh engine, since the reference engine has a state "
@@ -140,50 +133,4 @@ def run(
             )
         if peers.rank != 0:
             return
-        wire_bytes = session.plan.wire_bytes()
-        if output_format == "json":
-            print_json({**_result_to_data(result), "wire_bytes_per_step": wire_bytes})
-        else:
-            print_summary(scheme.name, _summarize_result(result, wire_bytes))
-
-
-def _result_to_data(result: "TrainingResult") -> dict[str, object]:
-    """Converts a result to JSON data."""
-    data = {f.name: getattr(result, f.name) for f in dataclasses.fields(result)}
-    data["checkpoint"] = str(result.checkpoint)
-    del data["student"]
-    if not result.sites:
-        del data["sites"]
-    if result.student is not None:
-        data["student"] = _result_to_data(result.student)
-    return data
-
-
-def _summarize_result(
-    result: "TrainingResult", wire_bytes: Mapping[str, float]
-) -> dict[str, str]:
-    """Returns the final summary by label. `wire_bytes` is per step, device and axis."""
-    from diamond.runtime.training.metrics import format_metrics
-    from diamond.runtime.training.site_metrics import find_worst_site
-
-    rows = {"steps": f"{result.steps:,}"}
-    if result.loss is not None:
-        rows["loss"] = f"{result.loss:.4g}"
-    for name, value in result.metrics.items():
-        rows[f"held-out {name}"] = f"{value:.4g}"
-    if (worst := find_worst_site(result.sites)) is not None:
-        rows[f"worst site, {worst}"] = format_metrics(result.sites[worst])
-    if result.steps_per_second is not None:
-        rows["steps per second"] = f"{result.steps_per_second:.4g}"
-    for axis, sent in wire_bytes.items():
-        rows[f"sent over {axis}"] = f"{format_bytes(sent)} per step and device"
-    rows["checkpoint"] = str(result.checkpoint)
-    if result.best_step is not None:
-        best_metrics = format_metrics(result.best_metrics)
-        rows["best checkpoint"] = f"step {result.best_step:,}: {best_metrics}"
-    if (student := result.student) is not None:  # The distilled model.
-        rows["student's steps"] = f"{student.steps:,}"
-        for name, value in student.metrics.items():
-            rows[f"student's held-out {name}"] = f"{value:.4g}"
-        rows["student's checkpoint"] = str(student.checkpoint)
-    return rows
+        print_result(scheme.name, result, session.plan.wire_bytes(), output_format)

@@ -35,7 +35,8 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
 
     Each RUN is a run directory; by default, all in runs/. A row shows the step, loss,
     latest evaluation, throughput, remaining time and latest checkpoint. The state is
-    `training` while a process on any host is training in the directory.
+    `training` while a process on any host is training in the directory. A run of
+    --engine actors or of serve also gets a line about its members.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table
@@ -47,6 +48,9 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
         print_json([asdict(run_status) for run_status in statuses])
     else:
         click.echo("\n".join(format_table([COLUMNS, *map(_format_row, statuses)])))
+        for run_status in statuses:
+            if run_status.members:
+                click.echo(_describe_members(run_status))
 
 
 def _format_row(run_status: "RunStatus") -> list[str]:
@@ -69,6 +73,21 @@ def _format_row(run_status: "RunStatus") -> list[str]:
         "-" if seconds_left is None else format_duration(seconds_left),
         _format_number(run_status.checkpoint, ","),
     ]
+
+
+def _describe_members(run_status: "RunStatus") -> str:
+    """Returns a line that counts the members that are present, and names the others."""
+    members = run_status.members
+    absent = [
+        f"{member.rank} is awaited"
+        if member.since_step is None
+        else f"{member.rank} was lost at step {member.since_step:,}"
+        for member in members
+        if member.state != "present"
+    ]
+    verb = "are" if run_status.state == "training" else "were last"
+    count = f"{len(members) - len(absent)} of {len(members)} members {verb} present"
+    return f"{run_status.run}: " + "; ".join([count, *absent])
 
 
 def _format_number(value: float | None, spec: str = ".4g") -> str:

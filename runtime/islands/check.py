@@ -37,23 +37,14 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
         SetupError: If the scheme is unsupported, with one line per problem.
     """
     axis = scheme.mesh[0]
-    train = scheme.train
     if all(block.axis != axis.name for block in scheme.replicas):
         raise SetupError(
             f"--engine actors requires replicas on the outermost axis `{axis.name}`; "
             "move an axis with a `replicas` block to the front of the mesh"
         )
-    mesh_engine_only = {
-        "train.keep": train.keep,
-        "train.stop": train.stop,
-        "train.non_finite": train.non_finite != "stop",
-        "policy": scheme.policy,
-    }
-    problems = [
-        f"`{name}` is only supported by the mesh engine; remove it"
-        for name, value in mesh_engine_only.items()
-        if value
-    ]
+    problems = []
+    if scheme.policy:
+        problems.append("`policy` is only supported by the mesh engine; remove it")
     if members.needs_server(members.find_outer_replicas(scheme)):
         problems += _find_server_problems(scheme)
     else:

@@ -86,15 +86,3 @@ def deliver_input(
         replies = coordinator.tick(event.now)
     for member, reply in replies:
         transport.send(member, reply)
-
-
-def crosses_multiple(before: int, after: int, every: int | None) -> bool:
-    """Returns whether `(before, after]` contains a multiple of `every`, if given.
-
-    Example:
-        >>> crosses_multiple(8, 16, every=10), crosses_multiple(10, 18, every=10)
-        (True, False)
-        >>> crosses_multiple(0, 9, every=None)
-        False
-    """
-    return every is not None and after // every > before // every

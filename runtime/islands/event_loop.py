@@ -23,13 +23,13 @@ from diamond.runtime.islands.coordination import (
     LogEventFn,
     deliver_input,
 )
-from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.messages import MEASURED, Message
 from diamond.runtime.islands.transports.interface import Transport
 
 POLL_SECONDS = 0.05  # between checks for stop requests and pending starts
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 60.0  # before retrying a failed start
 # Messages that are only logged, and not passed to the coordinator.
-STATUS_KINDS = ("running", "measured", "saved")
+STATUS_KINDS = ("running", "saved")
 
 
 def run_event_loop(
@@ -84,6 +84,11 @@ def run_event_loop(
                 pool.raise_if_fatal(member, ChildExitError(reason, code))
             case member, Message({"kind": kind, **fields}) if kind in STATUS_KINDS:
                 log_event(kind, member=member, **fields)
+            case member, Message({"kind": kind, **fields}) as report if (
+                kind == MEASURED
+            ):
+                log_event(kind, member=member, **fields)
+                dispatch(kind, member, report)
             case member, Message() as message:
                 pool.mark_ready(member)
                 dispatch(message.kind, member, message)

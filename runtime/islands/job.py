@@ -9,24 +9,27 @@ determines when members exchange. The clock runs ahead while members are missing
 """
 
 import math
-from collections.abc import Mapping
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import jax
 import numpy as np
 
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
-from diamond.dsl.vocabulary import members
-from diamond.runtime.checkpoints import CheckpointStore, identity
+from diamond.dsl.vocabulary import Train, members
+from diamond.runtime.checkpoints import identity
+from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
-from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.messages import MEASURED, NON_FINITE, Message
+from diamond.runtime.processes import ALONE
 from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.session import Session
-
-_NAN_HINT = "; try a smaller learning rate or set `clip`"
+from diamond.runtime.training.site_metrics import make_evaluate_fn
+from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
 
 class Job:
@@ -37,16 +40,28 @@ class Job:
         has_server: True if members push gradients to a parameter server, false if they
             exchange in rounds.
         batch_size: Number of examples in a global batch.
+        checkpointer: Saves the states. Only the launcher may call its `recover`.
         store: The checkpoints in the run directory.
     """
 
-    def __init__(self, session: Session, run: RunDirectory) -> None:
+    def __init__(
+        self,
+        session: Session,
+        run: RunDirectory,
+        warn: Callable[[str], None] = warnings.warn,
+    ) -> None:
         scheme = session.scheme
         self.session, self._run = session, run
         self.has_server = members.needs_server(members.find_outer_replicas(scheme))
-        self.store = CheckpointStore(
-            run.checkpoints, frozen_tensors=find_frozen_tensors(session.plan)
+        self.checkpointer = Checkpointer(
+            run,
+            session.data.fingerprint,
+            session.inputs,
+            ALONE,
+            warn,
+            find_frozen_tensors(session.plan),
         )
+        self.store = self.checkpointer.store
         # Rounds use the state layout of the mesh engine, so either engine can resume
         # from the other's checkpoints.
         engine = "server" if self.has_server else "mesh"
@@ -64,15 +79,34 @@ class Job:
         rows = slice(index * self._shard_size, (index + 1) * self._shard_size)
         return self.session.data.batch_at(step, rows)
 
+    def read_to_train(self, shard_id: int) -> Batch:
+        """Like `read_shard`, but saves the data's checksums ahead of a checkpoint."""
+        shard = self.read_shard(shard_id)
+        step, index = divmod(shard_id, self._num_shards)
+        train = self.session.scheme.train
+        periods = train.checkpoint, train.evaluate, train.steps
+        if any(period and (step + 1) % period == 0 for period in periods):
+            # Whoever saves the state has not read the blocks of the other members.
+            data_files = self.session.data.fingerprint.files
+            checksums = ChecksumStore(self._run.blocks, 1 + index, data_files)
+            checksums.load()
+            checksums.write()
+        return shard
+
     def evaluate(self, program: Program, state: State, step: int) -> Message:
         """Evaluates `state` and returns the status message for the launcher.
 
         The message's metrics are empty if there is no held-out data.
         """
-        data = self.session.data.held_out()
-        num_examples = len(next(iter(data.values())))
-        metrics = program.evaluate(state, data) if num_examples > 0 else {}
-        return Message({"kind": "measured", "step": step, "metrics": metrics})
+        data, task = self.session.data, self.session.task
+        examples = data.held_out()
+        report = {"kind": MEASURED, "step": step, "metrics": {}}
+        if len(next(iter(examples.values()))) == 0:
+            return Message(report)
+        if evaluate_sites := make_evaluate_fn(program, data, task, ALONE):
+            metrics, sites = evaluate_sites(state, examples)
+            return Message(report | {"metrics": metrics, "sites": list(sites)})
+        return Message(report | {"metrics": program.evaluate(state, examples)})
 
     def find_start(self) -> tuple[int, int]:
         """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one.
@@ -91,35 +125,70 @@ class Job:
         # Checkpoints of the mesh engine store no clock, since it equals the step there.
         return step, saved.get("clock", step)
 
-    def save(self, state: State, step: int, clock: int) -> None:
+    def find_skipped(self, step: int) -> SkippedBatches:
+        """Returns the batches that were skipped before the checkpoint of `step`."""
+        return SkippedBatches.from_meta(self.store.metadata(step) if step else {})
+
+    def save(
+        self,
+        state: State,
+        step: int,
+        clock: int,
+        best_step: int | None = None,
+        left_out: Sequence[int] = (),
+    ) -> None:
         """Writes a checkpoint, unless one exists for the same step and clock.
 
         Args:
             state: The global training state.
             step: Global batches consumed. It replaces `state.step` in the checkpoint.
             clock: Optimizer steps taken. It is stored in the checkpoint's metadata.
+            best_step: An earlier checkpoint to retain.
+            left_out: The batches skipped after rollbacks.
 
         Raises:
-            RunError: If the state contains NaN or infinity, or cannot be written.
+            NonFiniteError: If the state has a NaN or infinity that it did not start
+                with; see `Checkpointer.allow_non_finite_of`.
+            RunError: If it cannot be written.
         """
         # An incomplete group can advance the clock without completing another step.
         is_saved = step in self.store.all_steps()
         if is_saved and self.store.metadata(step).get("clock", step) == clock:
             return
-        if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state)):
-            raise RunError(f"the state is not finite after step {step:,}{_NAN_HINT}")
+        meta = self._identity | SkippedBatches(tuple(left_out)).to_meta()
+        self.store.best_step = best_step
         state = state._replace(step=np.asarray(step, np.int32))
-        self.store.save(step, state, self._identity | {"clock": clock})
-        self._run.write_inputs(self.session.inputs)
+        self.checkpointer.save(state, meta | {"clock": clock})
+        # The next save may be another member's, which must find this one complete.
+        self.checkpointer.wait()
+
+
+class NonFiniteLossError(NonFiniteError):
+    """A loss is NaN or infinite, as opposed to an array of a state."""
 
 
 def read_loss(metrics: Mapping[str, Any], step: int) -> float:
-    """Returns a step's loss, averaged over the member's devices.
+    """Returns the loss of the zero-based `step`, averaged over the member's devices.
 
     Raises:
-        RunError: If the loss is NaN or infinite. `step` is only used in this message.
+        NonFiniteLossError: If the loss is NaN or infinite.
     """
     loss = float(np.asarray(metrics["loss"]).mean())
     if not math.isfinite(loss):
-        raise RunError(f"the loss is not finite after step {step:,}{_NAN_HINT}")
+        raise NonFiniteLossError(f"the loss of step {step + 1} is not finite", step + 1)
     return loss
+
+
+def report_non_finite(error: NonFiniteError, train: Train) -> Message:
+    """Returns the message that asks the coordinator for a rollback.
+
+    Raises:
+        RunError: If `train.non_finite` says to stop instead.
+    """
+    if train.non_finite == "stop":
+        raise RunError(
+            f"{error}; try a smaller learning rate, or set `clip` or `non_finite`"
+        ) from None
+    is_state = not isinstance(error, NonFiniteLossError)
+    fields = {"step": error.step, "reason": str(error), "is_state": is_state}
+    return Message({"kind": NON_FINITE, **fields})

@@ -5,7 +5,8 @@ names and keys are therefore a file format. In it, "place" is the rank of a memb
 process that trains one replica), and "lot" is the id of a batch shard.
 
     started, ended     the launcher started or finished
-    begun              training started, or restarted after a rollback
+    begun              training started, or returned to a checkpoint. The cause is
+                       under "non_finite" or "stops_early", or else a loss of members
     heard              the coordinator received an input
     dealt, exchanged   a round's shards were assigned, or its collectives completed
     pushed, dropped    the parameter server accepted or rejected a gradient
@@ -17,21 +18,25 @@ process that trains one replica), and "lot" is the id of a batch shard.
 """
 
 import contextlib
-import json
-import os
 import time
 from collections import Counter
 from collections.abc import Iterator
 from statistics import fmean
-from typing import IO, Any
+from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_batch_shards
-from diamond.runtime import files
+from diamond.runtime.event_log import Event, EventLog, iter_events
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.progress import Progress
 from diamond.runtime.run_layout import EVENTS_FILE, RunDirectory
-from diamond.runtime.training.metrics import MetricsLog, format_metrics, to_json_line
+from diamond.runtime.training.metrics import (
+    Metrics,
+    MetricsCallback,
+    MetricsLog,
+    format_metrics,
+)
+from diamond.runtime.training.site_metrics import find_worst_site
 
 LOG_INTERVAL_STEPS = 10
 
@@ -42,6 +47,8 @@ class Journal:
     Attributes:
         metrics_log: Writer of `metrics.jsonl`.
         held_out_metrics: Results of the latest evaluation.
+        site_metrics: The same for each site, if the data has sites.
+        steps_per_second: Rate of training since it last began, or None before a round.
         saved_step: Step of the latest checkpoint reported since the launch.
         num_steps: Total steps of the run, or 0 until training starts.
         event_counts: Number of events logged since the launch, by name.
@@ -51,11 +58,12 @@ class Journal:
         self,
         scheme: Scheme,
         batch_size: int,
-        events_file: IO[str],
+        events: EventLog,
         log: MetricsLog,
         progress: Progress,
+        resume_step: int,
     ) -> None:
-        self._events_file = events_file
+        self._events = events
         self.metrics_log = log
         self._progress = progress
         self._axis = scheme.mesh[0]
@@ -66,7 +74,11 @@ class Journal:
         self._losses: list[float] = []
         self._window_start = time.monotonic()
         self._reported_late_ranks: set[int] = set()
-        self.held_out_metrics: dict[str, float] = {}
+        self._step = resume_step  # up to which the metrics log may have records
+        self._origin = resume_step, self._window_start
+        self.steps_per_second: float | None = None
+        self.held_out_metrics: Metrics = {}
+        self.site_metrics: list[Metrics] = []
         self.saved_step = self.num_steps = 0
         self.event_counts = Counter[str]()
 
@@ -76,12 +88,9 @@ class Journal:
         Raises:
             RunError: If the event cannot be written.
         """
-        # Serial numbers let a replay detect missing lines.
-        stamp = {"time": round(time.time(), 3), "serial": self.event_counts.total()}
-        line = to_json_line({**stamp, "event": event, **fields})
         with wrap_os_errors(f"cannot write {EVENTS_FILE}", RunError):
-            # There is one "heard" event per message, too many to flush individually.
-            print(line, file=self._events_file, flush=event != "heard")
+            # Inputs are too frequent to flush individually.
+            self._events.write(event, fields, flush=event != "heard")
         self.event_counts[event] += 1
         self._report_event(event, fields)
 
@@ -96,13 +105,7 @@ class Journal:
             case "met":
                 self._log_losses(step, fields["losses"])
             case "begun":
-                if self.num_steps:  # training had started before, so this is a rollback
-                    note(f"too few members remain; rolling back to step {step:,}")
-                    self.metrics_log.rewind(step)
-                self.num_steps = fields["steps"]
-                self._losses = []
-                self._window_start = time.monotonic()
-                self._progress.start(step, self.num_steps)
+                self._begin(step, fields)
             case "running":
                 note("member {member} started on {host} (pid {pid})".format(**fields))
             case "gone":
@@ -115,68 +118,120 @@ class Journal:
                 self._reported_late_ranks.add(fields["place"])
                 note(f"{subject} is late; exchanging without it")
             case "measured" if fields["metrics"]:
-                self.held_out_metrics = fields["metrics"]
-                self.metrics_log.write_evaluation(step, self.held_out_metrics)
-                summary = format_metrics(self.held_out_metrics)
-                note(f"step {step:,}: held-out {summary}")
+                self._log_evaluation(step, fields["metrics"], fields.get("sites", []))
             case "saved":
                 self.saved_step = step
 
+    def _begin(self, step: int, fields: dict[str, Any]) -> None:
+        """Starts a stretch of training at `step`, and says why if it is a return."""
+        note = self._progress.note
+        if self.num_steps or step < self._step:
+            self.metrics_log.rewind(step)
+        if "non_finite" in fields:
+            skipped = fields["left_out"]
+            self.metrics_log.write({"step": step, "left_out": skipped})
+            note(
+                f"{fields['non_finite']}: rolling back to step {step:,} and skipping "
+                f"{len(skipped)} batches"
+            )
+        elif "stops_early" in fields:
+            note(f"stopping early: {fields['stops_early']}")
+        elif self.num_steps:
+            note(f"too few members remain; rolling back to step {step:,}")
+        self._step, self.num_steps = step, fields["steps"]
+        self._losses = []
+        self._window_start = time.monotonic()
+        self._origin = step, self._window_start
+        self._progress.start(step, self.num_steps)
+
+    def _log_evaluation(
+        self, step: int, metrics: Metrics, sites: list[Metrics]
+    ) -> None:
+        if step == self._step:  # The run may end here, and then reports this loss.
+            self._flush_losses()
+        self.held_out_metrics, self.site_metrics = metrics, sites
+        self.metrics_log.write_evaluation(step, metrics, sites)
+        note = self._progress.note
+        note(f"step {step:,}: held-out {format_metrics(metrics)}")
+        if (worst := find_worst_site(sites)) is not None:
+            note(f"step {step:,}: worst site, {worst}: {format_metrics(sites[worst])}")
+
     def _log_losses(self, step: int, losses: list[list[float]]) -> None:
         """Buffers each member's losses, and periodically logs their mean."""
+        self._step = step
         self._progress.advance(step)
+        first_step, start_time = self._origin
+        if step > first_step:
+            seconds = time.monotonic() - start_time
+            self.steps_per_second = (step - first_step) / seconds
         self._losses += [loss for member_losses in losses for loss in member_losses]
-        # There is one loss per batch shard, so this counts global batches.
-        num_batches = len(self._losses) / self._num_shards
-        if num_batches >= LOG_INTERVAL_STEPS or (
-            self._losses and step == self.num_steps
-        ):
-            loss = fmean(self._losses)
-            now = time.monotonic()
-            rate = num_batches * self._batch_size / (now - self._window_start)
-            sent_bytes = {self._axis.name: self._sent_bytes // self._axis.size}
-            record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
-            self.metrics_log.write({**record, "sent_bytes": sent_bytes})
-            self._progress.report_metrics(loss, rate)
-            self._losses = []
-            self._window_start = now
+        # There is one loss per batch shard.
+        is_due = len(self._losses) >= LOG_INTERVAL_STEPS * self._num_shards
+        if is_due or step == self.num_steps:
+            self._flush_losses()
+
+    def _flush_losses(self) -> None:
+        if not self._losses:
+            return
+        loss = fmean(self._losses)
+        now = time.monotonic()
+        num_examples = len(self._losses) / self._num_shards * self._batch_size
+        rate = num_examples / (now - self._window_start)
+        record = {
+            "step": self._step,
+            "loss": loss,
+            "examples_per_second": round(rate, 1),
+            "sent_bytes": {self._axis.name: self._sent_bytes // self._axis.size},
+        }
+        self.metrics_log.write(record)
+        self._progress.report_metrics(loss, rate)
+        self._losses = []
+        self._window_start = now
 
 
 @contextlib.contextmanager
 def open_journal(
-    run: RunDirectory, scheme: Scheme, batch_size: int, progress: Progress
+    run: RunDirectory,
+    scheme: Scheme,
+    batch_size: int,
+    progress: Progress,
+    *,
+    resume_step: int | None = None,
+    callback: MetricsCallback | None = None,
 ) -> Iterator[Journal]:
-    """Opens a run's logs for appending, with metrics rewound to the latest checkpoint.
+    """Describes a run for `diamondc status`, and opens its logs for appending.
+
+    Args:
+        run: The locked run directory.
+        scheme: The training configuration, with its length in steps.
+        batch_size: Number of examples in a global batch.
+        progress: Receives progress updates and notes for the user.
+        resume_step: Later metrics are dropped, and so are those after the step at which
+            training begins. By default, the step of the latest checkpoint in `run`.
+        callback: Receives the numbers of each record of metrics.
 
     Raises:
         SetupError: If a log file cannot be opened.
     """
-    start = max(run.list_saved_steps(), default=0)
-    with MetricsLog(run.metrics, start) as log:
-        events = _open_events(run, os.O_WRONLY | os.O_APPEND | os.O_CREAT, "a")
-        try:
-            yield Journal(scheme, batch_size, events, log, progress)
-        finally:
-            progress.stop()
-            with contextlib.suppress(OSError):  # already reported by `log_event`
-                events.close()
+    train = scheme.train
+    run.write_info(scheme.name, train.steps, train.stop, scheme.mesh[0].size)
+    if resume_step is None:
+        resume_step = max(run.list_saved_steps(), default=0)
+    with MetricsLog(run.metrics, resume_step, callback=callback) as log:
+        with wrap_os_errors(f"cannot open {run.path / EVENTS_FILE}"):
+            events = EventLog(run.path)
+        with events:
+            try:
+                yield Journal(scheme, batch_size, events, log, progress, resume_step)
+            finally:
+                progress.stop()
 
 
-def read_events(run: RunDirectory) -> list[dict[str, Any]]:
+def read_events(run: RunDirectory) -> list[Event]:
     """Reads all events of a run, skipping lines that were truncated by a crash.
 
     Raises:
         SetupError: If `events.jsonl` cannot be opened.
     """
-    events = []
-    with _open_events(run, os.O_RDONLY, "r") as lines:
-        for line in lines:
-            with contextlib.suppress(ValueError):
-                events.append(json.loads(line))
-    return [event for event in events if isinstance(event, dict) and "event" in event]
-
-
-def _open_events(run: RunDirectory, flags: int, mode: str) -> IO[str]:
     with wrap_os_errors(f"cannot open {run.path / EVENTS_FILE}"):
-        descriptor = files.open_regular(run.path, EVENTS_FILE, flags)
-        return os.fdopen(descriptor, mode, errors="replace")
+        return list(iter_events(run.path))

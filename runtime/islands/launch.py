@@ -9,22 +9,30 @@ See docs/actors.md for the user-facing behavior.
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
+from diamond.compiler.program.build import build_program
+from diamond.compiler.step.state import State
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.event_loop import run_event_loop
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.journal import Journal, open_journal
+from diamond.runtime.islands.result import IslandCounts, collect_result
 from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.progress import Progress
 from diamond.runtime.stop_signals import record_stop_signals
+from diamond.runtime.tasks.metrics import list_metrics
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.evaluations import check_metrics
+from diamond.runtime.training.idle_settings import describe_idle_settings
+from diamond.runtime.training.metrics import MetricsCallback
+from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
-from diamond.runtime.training.session import open_session
+from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.training.session import Session, open_session
 
 
 def launch_islands(
@@ -37,7 +45,8 @@ def launch_islands(
     min_members: int,
     num_spares: int,
     max_restarts: int,
-) -> dict[str, Any]:
+    log: MetricsCallback | None = None,
+) -> tuple[TrainingResult, IslandCounts, dict[str, float]]:
     """Trains a scheme to completion, resuming from the latest checkpoint if any.
 
     The first SIGINT or SIGTERM saves and stops. A second one aborts without saving.
@@ -51,10 +60,10 @@ def launch_islands(
         min_members: Smallest number of live members with which training continues.
         num_spares: Number of extra members that compile and stand by.
         max_restarts: How many times all members may be lost without any progress.
+        log: Receives the numbers of each record of metrics.
 
     Returns:
-        The summary that `--format json` prints: final step, loss, held-out metrics,
-        checkpoint path, and counts of rounds, lost members and dropped gradients.
+        The result, the counts of rounds and losses, and the plan's bytes per step.
 
     Raises:
         SetupError: If the engine does not support the scheme, or the existing
@@ -74,14 +83,22 @@ def launch_islands(
         run_dir=run_dir,
     )
     scheme = session.scheme
+    if criteria := [rule for rule in (scheme.train.keep, scheme.train.stop) if rule]:
+        shapes = session.data.example_shapes()
+        check_metrics(criteria, list_metrics(session.task, shapes))
+    for warning in describe_idle_settings(scheme.train, session.data):
+        progress.note(f"warning: {warning}")
     num_members = session.plan.axes[0].size + num_spares
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(
             open_run(run_dir, scheme.name, steps=scheme.train.steps)
         )
-        CheckpointStore(run.checkpoints, warn=progress.note).recover()
-        job = Job(session, run)
+        job = Job(session, run, progress.note)
+        job.checkpointer.recover()
         start_step, _ = job.find_start()
+        job.checkpointer.load_checksums()
+        if start_step < scheme.train.steps and not job.has_server:
+            job.store.check_free_space(_find_state_shapes(session))
         # A last round may go past the length, so only a shortened run is meant.
         saved_steps = (
             job.store.metadata(start_step).get("steps", 0) if start_step else 0
@@ -91,7 +108,6 @@ def launch_islands(
                 f"warning: {run.path} is already at step {start_step:,}, beyond the "
                 f"{scheme.train.steps:,} steps of the scheme"
             )
-        run.write_info(scheme.name, scheme.train.steps)
         if start_step >= scheme.train.steps:
             progress.note(
                 f"evaluating step {start_step:,}; raise `train.steps` to continue"
@@ -99,13 +115,21 @@ def launch_islands(
         elif start_step > 0:
             progress.note(f"resuming from step {start_step:,}")
         journal = stack.enter_context(
-            open_journal(run, scheme, job.batch_size, progress)
+            open_journal(run, scheme, job.batch_size, progress, callback=log)
         )
         log_event = journal.log_event
         # A replay rebuilds the session and the coordinator from this event.
         source = {"scheme": emit_scheme(scheme), "root": str(root.resolve())}
         log_event("started", members=num_members, least=min_members, **source)
-        coordinator = make_coordinator(job, min_members, job.find_start, log_event)
+        controller = RunController(
+            make_schedule(scheme.train),
+            journal.metrics_log.evaluations,
+            job.checkpointer.saved_steps,
+            job.find_skipped(start_step),
+        )
+        coordinator = make_coordinator(
+            job, min_members, job.find_start, log_event, controller
+        )
         transport = stack.enter_context(unopened_transport)
         signals = stack.enter_context(record_stop_signals())
         progress.note(f"starting and compiling {num_members} members")
@@ -123,15 +147,16 @@ def launch_islands(
             "same command to resume",
             signals[0],
         )
-    return {
-        "steps": journal.saved_step,
-        "loss": journal.metrics_log.last_loss,
-        "metrics": journal.held_out_metrics,
-        "checkpoint": str(job.store.path(journal.saved_step)),
-        "meetings": journal.event_counts["met"],
-        "lost_members": journal.event_counts["gone"],
-        "dropped_gradients": journal.event_counts["dropped"],
-    }
+    return *collect_result(journal, run, scheme.train), session.plan.wire_bytes()
+
+
+def _find_state_shapes(session: Session) -> State:
+    """Returns the shapes of a checkpoint from rounds, without compiling a step."""
+    shapes, devices = session.data.example_shapes(), session.list_devices()
+    program = build_program(
+        session.scheme, session.task, shapes, devices, overlap=False, plan=session.plan
+    )
+    return program.abstract_state
 
 
 def _should_stop(signals: Sequence[int], journal: Journal) -> bool:

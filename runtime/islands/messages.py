@@ -27,6 +27,8 @@ Layouts = list[tuple[str, tuple[int, ...]]]  # the dtype's name and shape of eac
 # Message kind with which an idle member asks for work. The value is stored in event
 # logs, so changing it would break the replay of existing runs.
 READY = "sit"
+# Reports of held-out metrics, and of a NaN or infinity from which the run can recover.
+MEASURED, NON_FINITE = "measured", "non_finite"
 
 MAX_HEADER_BYTES = 16 * 2**20
 MAX_HEADER_DEPTH = 32

@@ -73,7 +73,9 @@ def select_last_launch(events: Events) -> Events:
         raise SetupError("no run of `diamondc launch --engine actors` found")
     latest = trained_launches[-1]
     for event in _filter_events(latest, "begun"):
-        if event["step"]:
+        if "non_finite" in event:
+            raise SetupError("cannot replay a run that skipped batches in a rollback")
+        if event["step"] and "stops_early" not in event:
             raise SetupError(
                 f"cannot replay a run that resumed from step {event['step']:,}"
             )
@@ -103,10 +105,16 @@ def replay_compiled(
     """
     with tempfile.TemporaryDirectory() as directory:
         rerun = Job(job.session, RunDirectory(Path(directory)))
+        starts = iter(_filter_events(events, "begun"))
+
+        def find_start() -> tuple[int, int]:
+            begun = next(starts)
+            return begun["step"], begun.get("clock", 0)
+
         coordinator = make_coordinator(
             rerun,
             min_members=events[0]["least"],
-            find_start=lambda: (0, 0),
+            find_start=find_start,
             log_event=lambda event, **fields: None,
         )
         # Only one thread runs at a time, so members can share devices.
@@ -161,6 +169,7 @@ def replay_reference(job: Job, events: Events) -> Deviation:
         RunError: If the log violates the scheme, e.g. its staleness bound, or if the
             final checkpoint is missing.
     """
+    all_events, events = events, _drop_undone_steps(events)
     replay_class = ServerReplay if job.has_server else RoundsReplay
     replay = replay_class(job.session.scheme, job.session.task, job.read_shard)
     try:
@@ -176,13 +185,26 @@ def replay_reference(job: Job, events: Events) -> Deviation:
         difference = np.abs(actual - np.concatenate(expected)).max(initial=0)
         loss_errors.append((event["step"], difference / loss_scale))
 
-    saved = _load_final_checkpoint(job, events)
+    saved = _load_final_checkpoint(job, all_events)
     param_errors = []
     for name, leaf in name_leaves({"params": replay.params}).items():
         # The checkpoint may have leading replica dims, which the reference lacks.
         mean = saved[name].reshape(-1, *leaf.shape).mean(0, dtype=np.float64)
         param_errors.append(np.abs(mean - leaf).max() / _compute_scale(leaf))
     return Deviation(loss_errors, float(np.max(param_errors)))
+
+
+def _drop_undone_steps(events: Events) -> Events:
+    """Cuts the events of a run that stopped early after the step it returned to."""
+    stop = next((event for event in events if "stops_early" in event), None)
+    if stop is None:
+        return events
+    # The state was saved as soon as the run had reached that step. An earlier rollback
+    # went to step 0, so search from the last start.
+    start = events.index(_filter_events(events[: events.index(stop)], "begun")[-1])
+    rounds = _filter_events(events[start:], "met")
+    last = next(event for event in rounds if event["step"] == stop["step"])
+    return events[: events.index(last, start) + 1]
 
 
 def _compute_scale(array: np.ndarray) -> float:

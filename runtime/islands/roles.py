@@ -27,6 +27,8 @@ from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.islands.server.coordinator import ServerCoordinator
 from diamond.runtime.islands.server.member import ServerMember
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.schedule import make_schedule
 
 
 def make_coordinator(
@@ -34,6 +36,7 @@ def make_coordinator(
     min_members: int,
     find_start: Callable[[], tuple[int, int]],
     log_event: LogEventFn,
+    controller: RunController | None = None,
 ) -> Coordinator:
     """Builds the coordinator that the job's scheme requires.
 
@@ -43,11 +46,13 @@ def make_coordinator(
         find_start: Returns the `(step, clock)` to start from or roll back to. This is
             `job.find_start`, except in a replay.
         log_event: Receives the coordinator's decisions; see `Journal.log_event`.
+        controller: Has the history of a resumed run. By default, there is none.
     """
     scheme, plan = job.session.scheme, job.session.plan
+    controller = controller or RunController(make_schedule(scheme.train))
     if job.has_server:
         start_step, _ = find_start()
-        return ServerCoordinator(job, start_step, min_members, log_event)
+        return ServerCoordinator(job, start_step, min_members, log_event, controller)
     return RoundCoordinator(
         make_round_config(scheme, min_members),
         scheme.train,
@@ -56,6 +61,7 @@ def make_coordinator(
         ),
         find_start=find_start,
         log_event=log_event,
+        controller=controller,
     )
 
 

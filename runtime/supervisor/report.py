@@ -13,12 +13,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.runtime import files
+from diamond.runtime.event_log import EventLog
 from diamond.runtime.failures import format_reason
 from diamond.runtime.run_layout import CRASH_FILE, EVENTS_FILE
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import HostIndices
-
-MAX_EVENTS_BYTES = 2**26  # Largest event log that is read back.
 
 
 def write_crash(
@@ -46,7 +45,7 @@ def write_crash(
         "kind": cause.kind,
         "code": cause.code,
         "cause": describe_cause(cause),
-        "time": _format_timestamp(),
+        "time": time.strftime("%Y-%m-%d %H:%M:%S %z"),
         "start": attempt_index,
         "restarts_left": restarts_left,
     }
@@ -78,20 +77,13 @@ def write_host_change(
     if cause.kind == PAUSED:
         text = "trying the lost hosts again"
     record = {
-        "time": _format_timestamp(),
-        "event": "hosts",
         "before": old_hosts,
         "hosts": new_hosts,
         "step": cause.step,
         "cause": text,
     }
-    with _warn_on_write_error(run_dir, EVENTS_FILE):
-        history = b""
-        with contextlib.suppress(FileNotFoundError):
-            history = files.read_regular(run_dir, EVENTS_FILE, MAX_EVENTS_BYTES)
-        # Rewrite the file, because appending would also modify hard-link backups.
-        line = json.dumps(record) + "\n"
-        files.write_atomic(run_dir, EVENTS_FILE, history + line.encode())
+    with _warn_on_write_error(run_dir, EVENTS_FILE), EventLog(run_dir) as log:
+        log.write("hosts", record)
 
 
 @contextlib.contextmanager
@@ -103,10 +95,6 @@ def _warn_on_write_error(run_dir: Path, name: str) -> Iterator[None]:
         yield
     except OSError as error:
         print_note(f"{run_dir / name} could not be written: {format_reason(error)}")
-
-
-def _format_timestamp() -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S %z")
 
 
 def describe_cause(cause: Cause) -> str:

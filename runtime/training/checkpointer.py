@@ -42,7 +42,7 @@ class Checkpointer:
         store: The underlying checkpoint files. Call `wait` before reading them.
         latest_step: Step of the newest checkpoint, or None if there is none. It is on
             disk once `wait` has returned.
-        saved_steps: Steps found at startup or saved since, even if rotated out.
+        saved_steps: Steps found by `recover`.
     """
 
     def __init__(
@@ -110,7 +110,6 @@ class Checkpointer:
 
         self._write = run_in_background(finish)
         self.latest_step = step
-        self.saved_steps.add(step)
 
     @property
     def has_failed(self) -> bool:

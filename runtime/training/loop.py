@@ -26,8 +26,9 @@ from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.progress import UNKNOWN_WORK, ExampleWork, NoProgress, Progress
 from diamond.runtime.run_layout import RunDirectory
 from diamond.runtime.training.checkpointer import Checkpointer
+from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.evaluations import find_best_step, should_stop_early
+from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import (
     RESTARTS_COMPARISON,
@@ -171,7 +172,9 @@ def train(
                 schedule, signals, consensus, restorer.skipped, peers.num_processes
             ),
             evaluate=evaluate or evaluate_overall,
-            evaluations=dict(evaluations),
+            controller=RunController(
+                schedule, dict(evaluations), checkpointer.saved_steps, restorer.skipped
+            ),
         ).run(state)
 
 
@@ -192,7 +195,7 @@ class _Loop:
     signals: SignalListener
     stop_requests: StopRequests
     evaluate: EvaluateFn
-    evaluations: dict[int, Mapping[str, float | None]]  # Held-out metrics by step.
+    controller: RunController
     check_until: int = 0  # Up to this step, the state is checked after every step.
 
     def run(self, state: Any) -> TrainingResult:
@@ -201,7 +204,7 @@ class _Loop:
         store = self.checkpointer.store
         while True:
             # Recompute after a rollback, since the best step may have failed to save.
-            store.best_step = self._find_best(self.checkpointer.saved_steps)
+            store.best_step = self.controller.best_step
             try:
                 state, evaluation = self._run_steps(state)
                 break
@@ -219,7 +222,8 @@ class _Loop:
         rate = (step - first_step) / self.loss_tracker.stopwatch.total_seconds
         if step == first_step:
             store.best_step = self._find_saved_best()
-        best = {} if store.best_step is None else self.evaluations[store.best_step]
+        evaluations = self.controller.evaluations
+        best = {} if store.best_step is None else evaluations[store.best_step]
         return TrainingResult(
             steps=step,
             loss=self.log.last_loss,
@@ -251,12 +255,14 @@ class _Loop:
                     step = int(state.step)
                     if step <= self.check_until:
                         self.checkpointer.check_finite(state)
-                    if self.schedule.is_due(step, self.schedule.evaluate_every):
+                    due = self.controller.find_due(step - 1, step)
+                    # The final step is saved and evaluated after the loop.
+                    if due.evaluates and step < end:
                         evaluation = self._evaluate(state)
                         if self._should_stop_early():
                             final_evaluation = evaluation
                             break
-                    if self.schedule.is_due(step, self.schedule.checkpoint_every):
+                    if due.saves and step < end:
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
             self._save_and_wait(state)
@@ -305,20 +311,14 @@ class _Loop:
             self.restorer.restarts_comparison and step == self.restorer.resumed_step
         ):
             self.log.write_evaluation(step, metrics, site_metrics)
-        self.evaluations[step] = {**metrics, **self.evaluations.get(step, {})}
         self.progress.note(f"step {step:,}: held out: {format_metrics(metrics)}")
         if (worst := find_worst_site(site_metrics)) is not None:
             summary = format_metrics(site_metrics[worst])
             self.progress.note(f"step {step:,}: worst site, {worst}: {summary}")
-        if self._find_best({*self.checkpointer.saved_steps, step}) == step:
+        if self.controller.record_evaluation(step, metrics):
             self.checkpointer.store.best_step = step
             self._save(state)
         return Evaluation(metrics, site_metrics)
-
-    def _find_best(self, steps: set[int]) -> int | None:
-        """Returns the one of `steps` to retain, if the run keeps a best checkpoint."""
-        criterion = self.schedule.keep
-        return find_best_step(self.evaluations, criterion, steps) if criterion else None
 
     def _find_saved_best(self) -> int | None:
         """Returns the step that `export` will use, if this process has saved none."""
@@ -327,19 +327,14 @@ class _Loop:
             self.progress.note(
                 "the new `keep` takes effect with the next checkpoint: raise `steps`"
             )
-        steps = self.checkpointer.saved_steps
-        return find_best_step(self.evaluations, keep, steps) if keep else None
+        evaluations, steps = self.controller.evaluations, self.controller.saved_steps
+        return find_best_step(evaluations, keep, steps) if keep else None
 
     def _should_stop_early(self) -> bool:
         """Returns whether the patience is exhausted, and tells the user if so."""
-        patience = self.schedule.stop
-        if patience is None or not should_stop_early(self.evaluations, patience):
-            return False
-        self.progress.note(
-            f"stopping early: no better {patience.metric} in {patience.evaluations} "
-            "evaluations"
-        )
-        return True
+        if reason := self.controller.stop_reason:
+            self.progress.note(f"stopping early: {reason}")
+        return reason is not None
 
     def _save(self, state: Any) -> None:
         # Flushing checks the losses, so no checkpoint follows a non-finite one.
@@ -348,7 +343,8 @@ class _Loop:
         if step != self.checkpointer.latest_step:
             with self.loss_tracker.stopwatch.paused():
                 self.checkpointer.save(state, self.restorer.make_meta(step))
-            self.restorer.skipped.num_rollbacks = 0
+            self.controller.record_save(step)
+            self.controller.skipped.num_rollbacks = 0
 
     def _save_and_wait(self, state: Any) -> None:
         self._save(state)
@@ -374,8 +370,7 @@ class _Loop:
     def _roll_back(self, failure: NonFiniteError) -> Any:
         """Skips the batches that led to `failure` and returns the last saved state."""
         step = self.checkpointer.latest_step or 0
-        skip_all = self.schedule.non_finite == "roll_back"
-        skipped = self.restorer.skipped.add(step, failure, skip_all=skip_all)
+        skipped = self.controller.roll_back(step, failure)
         self.progress.note(
             f"{failure}: rolling back to step {step} and skipping {len(skipped)} "
             "batches"
@@ -383,7 +378,6 @@ class _Loop:
         # The damage may be older than its symptom, as when Adam's moments overflow.
         self.check_until = failure.step - len(skipped)
         self.loss_tracker.discard()
-        self.evaluations = {k: v for k, v in self.evaluations.items() if k <= step}
         self.log.rewind(step)
         self.log.write({"step": step, "left_out": skipped})
         return self.restorer.restore_latest()

@@ -13,7 +13,6 @@ written as null, since JSON cannot represent them.
 """
 
 import contextlib
-import json
 import os
 import time
 from collections import Counter
@@ -24,7 +23,7 @@ from typing import Any, TypeAlias, TypeGuard
 
 from diamond.runtime import files
 from diamond.runtime.failures import RunError, wrap_os_errors
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.untrusted_json import parse_json, to_json_line
 
 MAX_FILE_BYTES = 2**30
 # Marks a change of settings after which evaluations measure something else.
@@ -55,7 +54,7 @@ class MetricsLog:
         SetupError: If the file cannot be read or written.
 
     Example:
-        >>> import tempfile
+        >>> import json, tempfile
         >>> path = Path(tempfile.mkdtemp()) / "metrics.jsonl"
         >>> with MetricsLog(path, resume_step=0) as log:
         ...     log.write({"step": 10, "loss": 0.5})
@@ -286,14 +285,3 @@ def is_number(value: object) -> TypeGuard[float]:
         (True, False, False)
     """
     return isinstance(value, (int, float)) and not isinstance(value, bool)
-
-
-def to_json_line(data: Any) -> str:
-    """Serializes `data` as one line of strict JSON, with null for non-finite floats.
-
-    Example:
-        >>> to_json_line({"loss": float("nan"), "step": 3})
-        '{"loss": null, "step": 3}'
-    """
-    # Only the decoder has a hook for NaN and the infinities.
-    return json.dumps(json.loads(json.dumps(data), parse_constant=lambda _: None))

@@ -57,11 +57,6 @@ class TrainingSchedule:
         errors = [limit.reserve_bytes(step) for limit in self.limits]
         return next(filter(None, errors), None)
 
-    def is_due(self, step: int, every: int | None) -> bool:
-        """Returns whether work with the interval `every` follows `step`."""
-        # The final step is always saved and evaluated, after the loop.
-        return every is not None and step % every == 0 and step < self.total_steps
-
 
 def make_schedule(options: Train) -> TrainingSchedule:
     """Builds the schedule for a `train` block whose epochs are converted to steps."""
@@ -74,3 +69,15 @@ def make_schedule(options: Train) -> TrainingSchedule:
         stop=options.stop,
         seed=options.seed,
     )
+
+
+def crosses_multiple(before: int, after: int, every: int | None) -> bool:
+    """Returns whether `(before, after]` contains a multiple of `every`, if given.
+
+    Example:
+        >>> crosses_multiple(8, 16, every=10), crosses_multiple(10, 18, every=10)
+        (True, False)
+        >>> crosses_multiple(0, 9, every=None)
+        False
+    """
+    return every is not None and after // every > before // every

@@ -1,10 +1,11 @@
 """Inspects a run directory for `diamondc status`.
 
-The status is pieced together from `run.json`, the lock files, the metrics log and the
+The status is pieced together from `run.json`, the lock files, the two logs and the
 checkpoint names. Nothing here takes a lock or imports JAX, so it is fast and safe to
 use while the run is training, even from another host.
 """
 
+import contextlib
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.lock import RESTART_LOCK, find_owner
 from diamond.runtime.run_layout import RUN_INFO_FILE, RunDirectory
 from diamond.runtime.training.evaluations import should_stop_early
+from diamond.runtime.training.member_status import MemberStatus, read_members
 from diamond.runtime.training.metrics import (
     Record,
     extract_evaluations,
@@ -28,6 +30,7 @@ from diamond.runtime.training.metrics import (
 from diamond.runtime.untrusted_json import check_type, parse_json
 
 MAX_RUN_INFO_BYTES = 2**16
+MAX_MEMBERS = 2**16
 NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
 
 
@@ -47,8 +50,9 @@ class RunStatus:
         evaluated_step: Step at which `evaluation` was computed.
         examples_per_second: Latest throughput.
         seconds_left: Estimated time to completion. Only set while training.
-        checkpoint: Step of the newest checkpoint.
+        checkpoint: Step of the newest checkpoint, which under `serve` is at the sites.
         process: The `host`, `pid` and `started` time of the training process, if any.
+        members: The ranks of a run with a coordinator, as last seen. Otherwise empty.
     """
 
     run: str
@@ -63,6 +67,7 @@ class RunStatus:
     seconds_left: float | None
     checkpoint: int | None
     process: dict[str, object] | None
+    members: list[MemberStatus]
 
 
 def read_status(run_dir: Path) -> RunStatus:
@@ -84,6 +89,11 @@ def read_status(run_dir: Path) -> RunStatus:
     with wrap_os_errors(f"{run_dir} cannot be read"):
         owner, supervisor = find_owner(run_dir), find_owner(run_dir, RESTART_LOCK)
         records = read_records(run.metrics)
+        members: list[MemberStatus] = []
+        reported_step = 0
+        if type(num_ranks := info.get("members")) is int and num_ranks <= MAX_MEMBERS:
+            with contextlib.suppress(FileNotFoundError):
+                members, reported_step = read_members(run_dir, num_ranks)
     loss_records = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     last_record = loss_records[-1] if loss_records else {}
     evaluations = extract_evaluations(records)
@@ -92,7 +102,7 @@ def read_status(run_dir: Path) -> RunStatus:
     total_steps = info.get("steps")
     if total_steps is None and saved_steps:
         total_steps = _read_saved_length(run, saved_steps[-1])
-    step = max([0, *saved_steps, *(record["step"] for record in records)])
+    step = max([reported_step, *saved_steps, *(record["step"] for record in records)])
     stop_rule = _read_stop_rule(info)
     # A run may fail after it has logged its last step, so only a checkpoint ends it.
     is_saved = step in saved_steps
@@ -120,8 +130,11 @@ def read_status(run_dir: Path) -> RunStatus:
         evaluated_step=evaluated_step,
         examples_per_second=last_record.get("examples_per_second"),
         seconds_left=seconds_left,
-        checkpoint=max(saved_steps, default=None),
+        checkpoint=max([reported_step, *saved_steps])
+        if saved_steps or reported_step
+        else None,
         process=owner,
+        members=members,
     )
 
 
@@ -143,7 +156,7 @@ def _read_stop_rule(info: Record) -> Patience | None:
 
 
 def read_run_info(run_dir: Path) -> Record:
-    """Returns the contents of `run.json`: `scheme`, and optionally `steps` and `stop`.
+    """Returns the contents of `run.json`: `scheme`, and perhaps more; see `write_info`.
 
     Raises:
         SetupError: If the file is missing or malformed.

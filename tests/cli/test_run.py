@@ -24,6 +24,9 @@ def test_run_ends_with_one_json_object(call, scheme, tmp_path):
         "checkpoint",
         "best_step",
         "best_metrics",
+        "meetings",
+        "lost_members",
+        "dropped_gradients",
     }
     assert result["steps"] == 12
     assert 0 < result["metrics"]["accuracy"] <= 1

@@ -47,6 +47,7 @@ def test_a_run_that_trains(call, folder):
         (run,) = read(call, folder)
     assert run.pop("process")["pid"] == os.getpid()
     assert run == {
+        "members": [],
         "run": str(folder),
         "scheme": "digits",
         "state": "training",

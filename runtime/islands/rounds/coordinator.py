@@ -15,14 +15,16 @@ from diamond.runtime.islands.coordination import (
     STARTUP_GRACE_SECONDS,
     LogEventFn,
     Replies,
-    crosses_multiple,
 )
-from diamond.runtime.islands.messages import READY, Array, Message
+from diamond.runtime.islands.decisions import Decisions
+from diamond.runtime.islands.messages import MEASURED, NON_FINITE, READY, Array, Message
 from diamond.runtime.islands.roster import Roster
 from diamond.runtime.islands.rounds import protocol
 from diamond.runtime.islands.rounds.events import log_round
 from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
 from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.schedule import make_schedule
 
 _ROLLBACK = Message({"kind": "rollback"})
 
@@ -37,6 +39,7 @@ class RoundCoordinator:
         find_start: Returns `(step, clock)` of the latest checkpoint, or `(0, 0)`.
         log_event: Receives every decision, for metrics and replay.
         find_holders: Selects the ready members that have a step's checkpoint.
+        controller: Has the history of a resumed run. By default, there is none.
     """
 
     def __init__(
@@ -47,8 +50,11 @@ class RoundCoordinator:
         find_start: Callable[[], tuple[int, int]],
         log_event: LogEventFn,
         find_holders: Callable[[list[int], int], list[int]] = lambda ready, _: ready,
+        controller: RunController | None = None,
     ) -> None:
-        self._config, self._train, self._log_event = config, train, log_event
+        self._config, self._log_event = config, log_event
+        controller = controller or RunController(make_schedule(train))
+        self._decisions = Decisions(controller, config.num_ranks)
         self._has_exchange, self._find_start = has_exchange, find_start
         self._find_holders, self._is_stopping = find_holders, False
         self._stragglers = StragglerPolicy(config.quorum, config.grace_seconds)
@@ -93,6 +99,11 @@ class RoundCoordinator:
         if message.kind == protocol.SHARE_STATE:
             state = Message({"kind": "state"}, message.arrays)
             return self._reply((m, state) for m in self._pop_receivers(member))
+        if message.kind == MEASURED:
+            stops = self._decisions.must_return(message, self.step)
+            return (
+                self._reset() if stops and self._group and not self._finishers else []
+            )
         self._blocked.add(member)
         if message.kind == READY:
             self._spares.add(member)
@@ -102,6 +113,9 @@ class RoundCoordinator:
             return self._try_start(now)
         if member not in self._roster:  # it was busy when the others rolled back
             return self._reply([(member, _ROLLBACK)])
+        if message.kind == NON_FINITE:
+            self._decisions.must_return(message, self.step)
+            return self._reset()
         self._stragglers.record_arrival(member, now)
         if member not in self._group:
             self._deferred.append(member)
@@ -170,11 +184,11 @@ class RoundCoordinator:
             if has_timed_out:
                 self._wait_start = now
             return []
-        num_steps = max(self._train.steps, step)
-        self._ledger = config.make_ledger(num_steps, step)
+        begun = self._decisions.begin(step)
+        self._ledger = config.make_ledger(self._decisions.num_steps, step)
         members = self._roster.admit(holders)
         ranks = self._roster.get_ranks(members)
-        self._log_event("begun", step=step, steps=num_steps, places=ranks)
+        self._log_event("begun", **begun, clock=clock, places=ranks)
         # All replicas start out equal, as if they had just been averaged.
         self._round = replace(self._round, clock=clock, step=step, sends_replica=True)
         self._round_length = 0
@@ -230,7 +244,7 @@ class RoundCoordinator:
             now: Current time in seconds.
         """
         previous = self._round
-        roster, ledger = self._roster, self._ledger
+        roster, ledger, decisions = self._roster, self._ledger, self._decisions
         clock = previous.clock + self._round_length
         step = max(ledger.step, previous.step)  # `ledger.step` drops after a requeue
         base = Instruction(clock=clock, step=step, restores=not self._group)
@@ -246,8 +260,9 @@ class RoundCoordinator:
         # The final checkpoint needs the mean. If it is missing, an empty round follows.
         if previous.sends_replica and max_length == 0:
             if not self._is_stopping:
-                step = max(step, self._train.steps)
-            final = replace(base, step=step, evaluates=True, saves=True, ends_run=True)
+                step = max(step, decisions.num_steps)
+            due = decisions.plan(previous.step, step, ends_run=True)
+            final = replace(base, step=step, ends_run=True, **due)
             self._finishers = dict.fromkeys(up_to_date, encode_instruction(final, mean))
             self._group = list(up_to_date)
             return self._instruct_finisher()
@@ -259,11 +274,10 @@ class RoundCoordinator:
             self._is_exchange_due = self._has_exchange(clock + self._round_length)
             self._round_length += 1
         shard_ids = ledger.assign(roster.get_ranks(members), self._round_length)
+        shard_ids = {r: decisions.skip_batches(ids) for r, ids in shard_ids.items()}
         self._choose_group(members, now)
-        train = self._train
-        periods = (train.evaluate, train.checkpoint)
         is_last = max_length == 0 or ledger.count_steps_left(len(members)) == 0
-        needs_mean = any(crosses_multiple(step, ledger.step, p) for p in periods)
+        needs_mean = any(decisions.controller.find_due(step, ledger.step))
         self._round = replace(
             base,
             attempt=previous.attempt + 1,
@@ -279,11 +293,7 @@ class RoundCoordinator:
             self._log_event, self._round, shard_ids, meets, roster[leader], takers
         )
 
-        duties = replace(
-            self._round,
-            evaluates=crosses_multiple(previous.step, step, train.evaluate),
-            saves=crosses_multiple(previous.step, step, train.checkpoint),
-        )
+        duties = replace(self._round, **decisions.plan(previous.step, step))
         replies = {}
         for member in members:
             is_site = self._config.has_sites and member in up_to_date

@@ -7,6 +7,7 @@ shares the run directory and the data with the others, whereas its training does
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
+import jax
 import numpy as np
 
 from diamond.compiler.program.program import Program
@@ -62,6 +63,8 @@ class SharedDuties:
     def __init__(self, job: Job, program: Program) -> None:
         self._job, self._program = job, program
         self._axis = program.scheme.mesh[0].name
+        key = jax.random.key(program.scheme.train.seed)
+        job.checkpointer.allow_non_finite_of(program.init(key))
 
     def announce(self) -> Message:
         """Asks for any rank."""
@@ -69,7 +72,7 @@ class SharedDuties:
 
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a batch shard of any rank."""
-        return self._job.read_shard(shard_id)
+        return self._job.read_to_train(shard_id)
 
     def restore(self, instruction: Instruction) -> State:
         """Loads the checkpoint, merging the replicas that it has."""
@@ -100,7 +103,13 @@ class SharedDuties:
             # This member's private state would be wrong for all other members.
             state = reset_private_state(state, self._axis)
             global_state = broadcast_to_members(state, program)
-            self._job.save(global_state, step, instruction.clock)
+            self._job.save(
+                global_state,
+                step,
+                instruction.clock,
+                instruction.best_step,
+                instruction.left_out,
+            )
             yield Message({"kind": "saved", "step": step})
         if instruction.evaluates:
             yield self._job.evaluate(program, state, step)

@@ -18,7 +18,7 @@ from diamond.compiler.islands.island import Island, PendingStep
 from diamond.compiler.islands.server import set_schedule_step
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.data import Batch, Prefetcher
-from diamond.runtime.islands.job import read_loss
+from diamond.runtime.islands.job import read_loss, report_non_finite
 from diamond.runtime.islands.messages import Array, Message
 from diamond.runtime.islands.rounds import protocol
 from diamond.runtime.islands.rounds.duties import Duties
@@ -30,6 +30,7 @@ from diamond.runtime.islands.rounds.state_transfer import (
     reset_private_state,
 )
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
 class GroupChangedError(Exception):
@@ -68,7 +69,12 @@ class RoundMember:
             try:
                 return self._follow_instructions()
             except RollbackError:
-                del self._state  # free device memory before reinitializing
+                pass
+            except NonFiniteError as error:
+                self._link.send(report_non_finite(error, program.scheme.train))
+                while self._link.receive().kind != "rollback":
+                    pass
+            del self._state  # free device memory before reinitializing
 
     def _follow_instructions(self) -> None:
         """Executes one instruction per round, until an instruction ends the run."""
@@ -106,7 +112,8 @@ class RoundMember:
             metrics += [self._take_step(batch) for batch in batches]
 
         # A late member has joined a later round by now, so reread the instruction.
-        losses = [read_loss(m, self._instruction.step) for m in metrics]
+        start = self._instruction.step
+        losses = [read_loss(m, step) for step, m in enumerate(metrics, start)]
         # Replicas need averaging only on a loose axis, along which they may diverge.
         sends_replica = self._instruction.sends_replica and self._axis.is_loose
         frozen = self._island.program.executables.frozen

@@ -10,6 +10,8 @@ members that take part in these collectives are the round's *group*.
                     or "regroup" if the group has changed and must contribute again
     "done"          "train" for the next round, once the whole group is done
     SHARE_STATE     nothing, but forwards the arrays to late and new members as "state"
+    MEASURED        nothing
+    NON_FINITE      "rollback"
 
 Any reply may be "rollback" instead. The member then discards its state and sends READY.
 """
@@ -100,6 +102,8 @@ class Instruction:
         ends_run: Whether to exit instead of training.
         sends_replica: Whether to attach the model to "done" if replicas can differ, so
             that their mean can be saved or evaluated.
+        best_step: A checkpoint that the save must not rotate out.
+        left_out: Batches skipped after rollbacks, to be saved with the state.
     """
 
     attempt: int = 0
@@ -116,6 +120,8 @@ class Instruction:
     evaluates: bool = False
     ends_run: bool = False
     sends_replica: bool = False
+    best_step: int | None = None
+    left_out: tuple[int, ...] = ()
 
 
 def encode_instruction(
@@ -141,7 +147,7 @@ def decode_instruction(message: Message) -> Instruction:
     """
     values = {field.name: message.header[field.name] for field in fields(Instruction)}
     # JSON has turned the tuples into lists.
-    for name in ("group", "shard_ids", "newcomers"):
+    for name in ("group", "shard_ids", "newcomers", "left_out"):
         values[name] = tuple(values[name])
     return Instruction(**values)
 

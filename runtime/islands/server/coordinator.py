@@ -5,6 +5,8 @@
                     scheduler allows it, or "evaluate" with the model to evaluate
     "pull"          the next chunk of the model, if it is sent in several chunks
     "push"          as for READY, after handling the attached gradient
+    NON_FINITE      as for READY, after rolling back to the latest checkpoint
+    MEASURED        nothing
 
 Members hold no state that others depend on. Losing one costs only the gradient it was
 computing, and its replacement starts like any other member.
@@ -17,17 +19,20 @@ import math
 from dataclasses import dataclass, field
 
 from diamond.compiler.islands.server import Push
+from diamond.dsl.vocabulary.members import count_batch_shards
 from diamond.runtime.islands.coordination import (
     STARTUP_GRACE_SECONDS,
     LogEventFn,
     Replies,
-    crosses_multiple,
 )
-from diamond.runtime.islands.job import Job
-from diamond.runtime.islands.messages import Array, Message
+from diamond.runtime.islands.decisions import Decisions
+from diamond.runtime.islands.job import Job, report_non_finite
+from diamond.runtime.islands.messages import MEASURED, NON_FINITE, Array, Message
 from diamond.runtime.islands.roster import Roster
 from diamond.runtime.islands.server.model import ServerModel
 from diamond.runtime.islands.server.schedulers import make_scheduler
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
 @dataclass(slots=True)
@@ -35,8 +40,10 @@ class _Assignment:
     """A gradient that a member is currently computing."""
 
     shard_id: int
+    step: int  # zero-based, which differs from the shard's batch once some are skipped
     model: list[Array]  # snapshot at the first pull, for delay compensation
     versions: list[int] = field(default_factory=list)  # model version of each pull
+    is_void: bool = False  # whether the model has been rolled back since
 
 
 class ServerCoordinator:
@@ -47,15 +54,24 @@ class ServerCoordinator:
         start_step: Step of the checkpoint to resume from, or 0.
         min_members: No shards are assigned while fewer members hold a rank.
         log_event: Receives every decision, for metrics and replay.
+        controller: Has the run's options and history.
     """
 
     def __init__(
-        self, job: Job, start_step: int, min_members: int, log_event: LogEventFn
+        self,
+        job: Job,
+        start_step: int,
+        min_members: int,
+        log_event: LogEventFn,
+        controller: RunController,
     ) -> None:
         scheme = job.session.scheme
-        self._model = ServerModel(job, start_step)
-        self._scheduler = make_scheduler(scheme, start_step)
-        self._train = scheme.train
+        self._job, self._scheme = job, scheme
+        self._decisions = Decisions(controller, count_batch_shards(scheme))
+        self._is_stopping = False
+        self._load(start_step)
+        if start_step < scheme.train.steps:
+            self._model.check_free_space()
         self._min_members, self._log_event = min_members, log_event
         self._roster = Roster(scheme.mesh[0].size)
         self._has_started = self._has_ended = False
@@ -66,6 +82,14 @@ class ServerCoordinator:
         self._queued_evaluation: Message | None = None
         self._evaluating: dict[int, Message] = {}  # by member, at most one entry
 
+    def _load(self, step: int) -> None:
+        """Takes the model and the place in the data from the checkpoint of `step`."""
+        self._saved_step, self._begun = step, self._decisions.begin(step)
+        self._model = ServerModel(self._job, step)
+        self._scheduler = make_scheduler(self._scheme, step, self._decisions.num_steps)
+        if self._is_stopping:
+            self._scheduler.stop()
+
     @property
     def step(self) -> int:
         """Number of completed steps."""
@@ -75,8 +99,17 @@ class ServerCoordinator:
         """Answers a pull, or handles a push or READY and marks the member as idle."""
         if message.kind == "pull":
             return [(member, self._serve_pull(member))]
-        if message.kind == "push":
-            self._handle_push(member, message)
+        if message.kind == MEASURED:
+            if self._decisions.must_return(message, self.step) and not self._has_ended:
+                self._return_to_checkpoint()
+            return []
+        assignment = self._assignments.pop(member, None)
+        if assignment is not None and not assignment.is_void:
+            if message.kind != NON_FINITE:
+                self._handle_push(member, assignment, message)
+            elif not self._has_ended:
+                self._decisions.must_return(message, self.step)
+                self._return_to_checkpoint()
         if not self._has_started:
             self.deadline = min(self.deadline, now + STARTUP_GRACE_SECONDS)
         self._evaluating.pop(member, None)
@@ -108,20 +141,29 @@ class ServerCoordinator:
                 return []
             self._has_started = True
             self.deadline = math.inf
-            ranks = sorted(roster.values())
-            self._log_event(
-                "begun", step=self.step, places=ranks, steps=self._train.steps
-            )
+            self._log_event("begun", **self._begun, places=sorted(roster.values()))
         self._advance_model()
         return self._assign_work()
 
     def stop(self) -> None:
         """Ends the run at the earliest step at which it can be saved."""
+        self._is_stopping = True
         self._scheduler.stop()
+
+    def _return_to_checkpoint(self) -> None:
+        """Discards all work since the latest checkpoint, including that in progress."""
+        del self._model  # Two states may not fit in memory.
+        self._load(self._saved_step)
+        ranks = sorted(self._roster.values())
+        for rank in ranks:
+            self._scheduler.add_rank(rank)
+        for assignment in self._assignments.values():
+            assignment.is_void = True
+        self._pushes, self._queued_evaluation, self._has_ended = {}, None, False
+        self._log_event("begun", **self._begun, places=ranks)
 
     def _advance_model(self) -> None:
         """Applies a pending update, then saves or queues an evaluation if due."""
-        train = self._train
         previous_step = self.step
         is_training = previous_step < self._scheduler.final_step
         if is_training and self._pushes and self._scheduler.try_advance():
@@ -134,13 +176,23 @@ class ServerCoordinator:
             self._log_event("met", step=self.step, losses=losses, places=ranks)
         ends_run = not self._has_ended and self.step >= self._scheduler.final_step
         self._has_ended |= ends_run
-        if ends_run or crosses_multiple(previous_step, self.step, train.checkpoint):
-            self._model.save(self.step)
+        due = self._decisions.plan(previous_step, self.step, ends_run=ends_run)
+        if due["saves"]:
+            try:
+                self._model.save(self.step, due["best_step"], due["left_out"])
+            except NonFiniteError as error:
+                report = report_non_finite(error, self._scheme.train)
+                self._decisions.must_return(report, self.step)
+                self._return_to_checkpoint()
+                self._advance_model()  # A run that is being stopped ends here.
+                return
+            self._saved_step = self.step
             self._log_event("saved", step=self.step)
-        if ends_run or crosses_multiple(previous_step, self.step, train.evaluate):
+        if ends_run or due["evaluates"]:
             # If evaluations take longer than their period, only the newest is kept.
             header = {"kind": "evaluate", "step": self.step, "ends": ends_run}
-            self._queued_evaluation = Message(header, self._model.read_eval_leaves())
+            leaves = self._model.read_eval_leaves() if due["evaluates"] else ()
+            self._queued_evaluation = Message(header, leaves)
 
     def _assign_work(self) -> Replies:
         """Gives the queued evaluation and new batch shards to idle members."""
@@ -151,13 +203,20 @@ class ServerCoordinator:
             replies.append((member, self._queued_evaluation))
             self._evaluating[member] = self._queued_evaluation
             self._queued_evaluation = None
-        if len(self._roster) < self._min_members:
+        # `keep` and `stop` need every evaluation, before the next step is saved.
+        is_evaluating = self._queued_evaluation or self._evaluating
+        awaits_metrics = is_evaluating and self._decisions.controller.uses_evaluations
+        if awaits_metrics or len(self._roster) < self._min_members:
             return replies
         for member in [m for m in self._idle if m in self._roster]:
             shard_id = self._scheduler.assign(self._roster[member])
             if shard_id is not None:
+                step = shard_id // count_batch_shards(self._scheme)
+                [shard_id] = self._decisions.skip_batches([shard_id])
                 self._idle.remove(member)
-                self._assignments[member] = _Assignment(shard_id, self._model.leaves)
+                self._assignments[member] = _Assignment(
+                    shard_id, step, self._model.leaves
+                )
                 replies.append((member, self._serve_pull(member)))
         return replies
 
@@ -166,12 +225,17 @@ class ServerCoordinator:
         assignment = self._assignments[member]
         chunk = self._model.wire_format.pull_chunks[len(assignment.versions)]
         assignment.versions.append(self._scheduler.version)
-        header = {"kind": "train", "shard_id": assignment.shard_id}
+        header = {
+            "kind": "train",
+            "shard_id": assignment.shard_id,
+            "step": assignment.step,
+        }
         return Message(header, [self._model.leaves[index] for index in chunk])
 
-    def _handle_push(self, member: int, message: Message) -> None:
+    def _handle_push(
+        self, member: int, assignment: _Assignment, message: Message
+    ) -> None:
         """Queues a gradient for the next update, unless the scheduler rejects it."""
-        assignment = self._assignments.pop(member)
         rank = self._roster[member]
         # Staleness is measured in steps, from the oldest chunk that the member pulled.
         scheduler = self._scheduler

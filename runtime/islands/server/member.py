@@ -13,9 +13,12 @@ import jax
 from diamond.compiler.islands.island import Island
 from diamond.compiler.islands.wire_format import WireFormat
 from diamond.compiler.step.state import State, drop_dims
-from diamond.runtime.islands.job import Job, read_loss
+from diamond.compiler.step.task import Metrics
+from diamond.runtime.data import Batch
+from diamond.runtime.islands.job import Job, read_loss, report_non_finite
 from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.training.skipped_batches import NonFiniteError
 
 Residual = Array | jax.Array | None  # None if the codec has no error feedback
 
@@ -36,14 +39,16 @@ class ServerMember:
         # Warm up twice, because the residual is a host array in the first call and a
         # device array in all later calls.
         for _ in range(2):
-            state, residual, _ = self._compute_push(job, state, residual, shard_id=0)
+            state, residual, *_ = self._compute_push(
+                job.read_shard(0), state, residual, shard_id=0
+            )
 
     def run(self, job: Job, link: Link) -> None:
         """Serves requests until the launcher ends the member.
 
         Raises:
             ConnectionError: If the server is gone.
-            RunError: If a loss is NaN or infinite.
+            RunError: If a loss is NaN or infinite, and the scheme says to stop then.
         """
         state, residual = self._init_state()
         link.send(Message({"kind": READY}))
@@ -52,8 +57,10 @@ class ServerMember:
             request = message.header
             arrays = list(message.arrays)
             if request["kind"] == "evaluate":
-                state = self._load_model(state, arrays)
-                link.send(job.evaluate(self._island.program, state, request["step"]))
+                if arrays:
+                    state = self._load_model(state, arrays)
+                    program = self._island.program
+                    link.send(job.evaluate(program, state, request["step"]))
                 link.send(Message({"kind": "end" if request["ends"] else READY}))
                 continue
             # The request came with the first chunk. Only `hogwild` has further chunks.
@@ -62,8 +69,16 @@ class ServerMember:
                 arrays += link.receive().arrays
             state = self._load_model(state, arrays)
             shard_id = request["shard_id"]
-            state, residual, push = self._compute_push(job, state, residual, shard_id)
-            link.send(push)
+            shard = job.read_to_train(shard_id)
+            state, residual, metrics, push = self._compute_push(
+                shard, state, residual, shard_id
+            )
+            try:
+                loss = read_loss(metrics, request["step"])
+                link.send(Message({"kind": "push", "loss": loss}, push))
+            except NonFiniteError as error:
+                link.send(report_non_finite(error, job.session.scheme.train))
+                residual = self._wire_format.init_residual()
 
     def _init_state(self) -> tuple[State, Residual]:
         """Returns the initial state and residual."""
@@ -90,14 +105,13 @@ class ServerMember:
         return self._wire_format.encode(gradients, variables, residual, shard_id)
 
     def _compute_push(
-        self, job: Job, state: State, residual: Residual, shard_id: int
-    ) -> tuple[State, Residual, Message]:
-        """Returns the new state, the new residual and the push for one batch shard."""
+        self, shard: Batch, state: State, residual: Residual, shard_id: int
+    ) -> tuple[State, Residual, Metrics, Sequence[Array]]:
+        """Returns the new state and residual, the metrics and the arrays to push."""
         # Use the shard's index as the rank, so that dropout masks do not depend on
         # which member computes the shard.
-        step, shard_index = divmod(shard_id, len(self._island.full_group))
-        pending = self._island.begin_step(state, job.read_shard(shard_id), shard_index)
+        shard_index = shard_id % len(self._island.full_group)
+        pending = self._island.begin_step(state, shard, shard_index)
         state, metrics = self._island.finish_step(pending)
         arrays, residual = self._jitted_encode(state, residual, shard_id)
-        header = {"kind": "push", "loss": read_loss(metrics, step)}
-        return state, residual, Message(header, jax.device_get(arrays))
+        return state, residual, metrics, jax.device_get(arrays)

@@ -62,6 +62,7 @@ class ServerModel:
         # The server has no rule or codec state, and `save` fills in the step.
         step = np.zeros((), np.int32)
         self._state = State(step, params, opt_state, {}, {}, variables, average)
+        job.checkpointer.allow_non_finite_of(self._state)
         if start_step > 0:
             self._state = job.store.restore(start_step, abstract_state(self._state))
         self.leaves = self._to_host_leaves(self._state.params)
@@ -94,9 +95,13 @@ class ServerModel:
         # Copy, because the next update of the average overwrites its buffers.
         return [leaves[index].copy() for index in self.wire_format.pull_order]
 
-    def save(self, step: int) -> None:
-        """Saves the current state as the checkpoint of `step`."""
-        self._job.save(self._state, step, clock=step)
+    def save(self, step: int, best_step: int | None, left_out: Sequence[int]) -> None:
+        """Saves the current state as the checkpoint of `step`; see `Job.save`."""
+        self._job.save(self._state, step, step, best_step, left_out)
+
+    def check_free_space(self) -> None:
+        """Raises `SetupError` if the disk has no room for a checkpoint."""
+        self._job.store.check_free_space(self._state)
 
     def _to_host_leaves(self, params: Params) -> list[Array]:
         """Flattens `params` and the current variables into NumPy arrays."""

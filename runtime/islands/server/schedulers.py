@@ -209,12 +209,10 @@ class SyncScheduler:
         self._assigned = {}
 
 
-def make_scheduler(scheme: Scheme, start_step: int) -> Scheduler:
-    """Builds the scheduler for the outermost axis of `scheme`, from `start_step`."""
+def make_scheduler(scheme: Scheme, start_step: int, num_steps: int) -> Scheduler:
+    """Builds the scheduler for the outermost axis of `scheme` and these steps."""
     replicas = members.find_outer_replicas(scheme)
     num_ranks = scheme.mesh[0].size
-    # A checkpoint can be past the end if the user has since lowered `train.steps`.
-    num_steps = max(scheme.train.steps, start_step)
     is_partitioned = get_partition(scheme) is not None
     ledger = ShardLedger(
         num_ranks, num_steps, start_step, is_partitioned=is_partitioned

@@ -1,0 +1,84 @@
+"""Prints the result of a run, in the same form for every engine and command."""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from diamond.dsl.diagnostics.wording import format_bytes, format_count
+from diamond.runtime.cli.output import print_json, print_summary
+
+if TYPE_CHECKING:
+    from diamond.runtime.islands.result import IslandCounts
+    from diamond.runtime.training.result import TrainingResult
+
+_NO_COUNTS = dict.fromkeys(("meetings", "lost_members", "dropped_gradients"))
+
+
+def print_result(
+    name: str,
+    result: "TrainingResult",
+    wire_bytes: Mapping[str, float],
+    output_format: str,
+    counts: "IslandCounts | None" = None,
+) -> None:
+    """Prints a summary or JSON to stdout.
+
+    Args:
+        name: The scheme's name.
+        result: The result of training.
+        wire_bytes: The plan's bytes per step and device, by mesh axis.
+        output_format: "text" or "json".
+        counts: Those of a run with a coordinator. Otherwise they are null in JSON.
+    """
+    if output_format == "json":
+        data = {**_result_to_data(result), "wire_bytes_per_step": wire_bytes}
+        print_json(data | (counts._asdict() if counts else _NO_COUNTS))
+        return
+    rows = _summarize_result(result, wire_bytes)
+    if counts is not None:
+        rows["lost"] = format_count(counts.lost_members, "member")
+        if num_dropped := counts.dropped_gradients:
+            rows["dropped"] = f"{num_dropped:,} gradients, late or redundant"
+    print_summary(name, rows)
+
+
+def _result_to_data(result: "TrainingResult") -> dict[str, object]:
+    """Converts a result to JSON data."""
+    data = {f.name: getattr(result, f.name) for f in dataclasses.fields(result)}
+    data["checkpoint"] = str(result.checkpoint)
+    del data["student"]
+    if not result.sites:
+        del data["sites"]
+    if result.student is not None:
+        data["student"] = _result_to_data(result.student)
+    return data
+
+
+def _summarize_result(
+    result: "TrainingResult", wire_bytes: Mapping[str, float]
+) -> dict[str, str]:
+    """Returns the final summary by label. `wire_bytes` is per step, device and axis."""
+    from diamond.runtime.training.metrics import format_metrics
+    from diamond.runtime.training.site_metrics import find_worst_site
+
+    rows = {"steps": f"{result.steps:,}"}
+    if result.loss is not None:
+        rows["loss"] = f"{result.loss:.4g}"
+    for name, value in result.metrics.items():
+        rows[f"held-out {name}"] = f"{value:.4g}"
+    if (worst := find_worst_site(result.sites)) is not None:
+        rows[f"worst site, {worst}"] = format_metrics(result.sites[worst])
+    if result.steps_per_second is not None:
+        rows["steps per second"] = f"{result.steps_per_second:.4g}"
+    for axis, sent in wire_bytes.items():
+        rows[f"sent over {axis}"] = f"{format_bytes(sent)} per step and device"
+    rows["checkpoint"] = str(result.checkpoint)
+    if result.best_step is not None:
+        best_metrics = format_metrics(result.best_metrics)
+        rows["best checkpoint"] = f"step {result.best_step:,}: {best_metrics}"
+    if (student := result.student) is not None:  # The distilled model.
+        rows["student's steps"] = f"{student.steps:,}"
+        for name, value in student.metrics.items():
+            rows[f"student's held-out {name}"] = f"{value:.4g}"
+        rows["student's checkpoint"] = str(student.checkpoint)
+    return rows

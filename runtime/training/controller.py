@@ -1,0 +1,123 @@
+"""Decides when a run evaluates, saves, stops early and rolls back, on any engine.
+
+The controller touches no file, clock or device. Its decisions follow from the steps and
+metrics that it is given, so all processes of a run reach the same ones, and so does a
+resumed run that reads the evaluations back from the metrics log.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from diamond.runtime.run_layout import MAX_TO_KEEP
+from diamond.runtime.training.evaluations import (
+    LoggedMetrics,
+    find_best_step,
+    should_stop_early,
+)
+from diamond.runtime.training.schedule import TrainingSchedule, crosses_multiple
+from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
+
+
+class DueWork(NamedTuple):
+    """The periodic work that follows a step."""
+
+    evaluates: bool
+    saves: bool
+
+
+class RunController:
+    """Applies the options `evaluate`, `checkpoint`, `keep`, `stop` and `non_finite`.
+
+    Args:
+        schedule: The run's options.
+        evaluations: Held-out metrics from before the run was resumed, by step.
+        saved_steps: The checkpoints that it has found.
+        skipped: The batches that it has skipped so far.
+
+    Example:
+        >>> from diamond.dsl.vocabulary.evaluation import Best, Patience
+        >>> schedule = TrainingSchedule(100, keep=Best(), stop=Patience(1))
+        >>> controller = RunController(schedule)
+        >>> controller.record_evaluation(10, {"loss": 0.2})  # the best, so save it
+        True
+        >>> controller.record_save(10)
+        >>> controller.record_evaluation(20, {"loss": 0.3})
+        False
+        >>> controller.best_step, controller.stop_reason
+        (10, 'no better loss in 1 evaluations')
+    """
+
+    def __init__(
+        self,
+        schedule: TrainingSchedule,
+        evaluations: Mapping[int, LoggedMetrics] | None = None,
+        saved_steps: Iterable[int] = (),
+        skipped: SkippedBatches | None = None,
+    ) -> None:
+        self.schedule = schedule
+        self.evaluations = dict(evaluations or {})
+        self.saved_steps = set(saved_steps)
+        self.skipped = skipped or SkippedBatches()
+
+    @property
+    def uses_evaluations(self) -> bool:
+        """Whether evaluations decide anything."""
+        return self.schedule.keep is not None or self.schedule.stop is not None
+
+    @property
+    def best_step(self) -> int | None:
+        """The checkpoint to retain besides the latest ones, if there is a `keep`."""
+        return self._find_best(self.saved_steps)
+
+    @property
+    def stop_reason(self) -> str | None:
+        """Why the run ends at its latest evaluation, or None if it goes on."""
+        patience = self.schedule.stop
+        if patience is None or not should_stop_early(self.evaluations, patience):
+            return None
+        return f"no better {patience.metric} in {patience.evaluations} evaluations"
+
+    def find_due(self, before: int, after: int) -> DueWork:
+        """Returns what is due once the run has advanced from `before` to `after`."""
+        return DueWork(
+            evaluates=crosses_multiple(before, after, self.schedule.evaluate_every),
+            saves=crosses_multiple(before, after, self.schedule.checkpoint_every),
+        )
+
+    def record_evaluation(self, step: int, metrics: LoggedMetrics) -> bool:
+        """Records held-out metrics, and returns whether `keep` wants this state."""
+        if metrics:
+            self.evaluations[step] = {**metrics, **self.evaluations.get(step, {})}
+        return self._find_best({*self.saved_steps, step}) == step
+
+    def record_save(self, step: int) -> None:
+        """Records a checkpoint, and forgets those that it rotates out."""
+        steps = sorted({*self.saved_steps, step})
+        best_step = self._find_best(steps)
+        self.saved_steps = {x for x in steps if x in (best_step, *steps[-MAX_TO_KEEP:])}
+
+    def rewind(self, step: int) -> None:
+        """Forgets what came after `step`, from which training continues."""
+        self.evaluations = {k: v for k, v in self.evaluations.items() if k <= step}
+        self.saved_steps = {saved for saved in self.saved_steps if saved <= step}
+
+    def roll_back(
+        self, step: int, failure: NonFiniteError, *, skip_all: bool = False
+    ) -> list[int]:
+        """Returns to the checkpoint of `step`, and returns the batches to skip now.
+
+        Args:
+            step: The latest checkpoint, or 0.
+            failure: The non-finite value.
+            skip_all: Whether to skip every batch since `step`, whatever the option.
+
+        Raises:
+            RunError: If the run has returned to this checkpoint too often.
+        """
+        self.rewind(step)
+        skip_all |= self.schedule.non_finite == "roll_back"
+        return self.skipped.add(step, failure, skip_all=skip_all)
+
+    def _find_best(self, steps: Iterable[int]) -> int | None:
+        keep = self.schedule.keep
+        return find_best_step(self.evaluations, keep, set(steps)) if keep else None
