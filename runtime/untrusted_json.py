@@ -49,3 +49,15 @@ def to_json_line(data: Any) -> str:
     """
     # Only the decoder has a hook for NaN and the infinities.
     return json.dumps(json.loads(json.dumps(data), parse_constant=lambda _: None))
+
+
+def check_count(value: Any) -> int:
+    """Returns `value` after checking that it is a count that a float holds exactly.
+
+    Raises:
+        TypeError: If it is no integer.
+        ValueError: If it is negative or too large.
+    """
+    if not 0 <= check_type(int, value) <= 2**53:
+        raise ValueError("a count is out of range")
+    return int(value)

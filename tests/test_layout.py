@@ -70,6 +70,7 @@ ROOMS = {
         "processes",
         "checkpoints",
         "weights",
+        "policy",
         "supervisor",
         "training",
         "inference",

@@ -102,14 +102,14 @@ def check_data_paths(source: Data | None) -> Iterator[Finding]:
     if isinstance(source, Arrays) and (finding := _find_suffix_problem(source)):
         yield finding
         return
-    for argument, name in _get_path_arguments(source).items():
+    for argument, name in get_path_arguments(source).items():
         # An argument may be unset, and `held_out` may be a fraction.
         if isinstance(name, str) and (reason := find_path_problem(name)):
             fix = "use files in the scheme's directory"
             yield Finding("D141", f"`{name}` {reason}", ("data", argument), help=fix)
 
 
-def _get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
+def get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
     """Returns the arguments of a data source that can name files."""
     match source:
         case Text():

@@ -2,22 +2,28 @@
 
 In federated training, a *site* is an organization with private data. Its `policy` block
 limits outgoing updates: the minimum number of steps and examples between two exchanges,
-and the permitted compression codecs. Byte budgets depend on the model's size and are
-enforced by the runtime.
+and the permitted compression codecs. An evaluation of replicas that differ is an
+exchange too, without compression. Byte budgets depend on the model's size, and the
+limits on files, columns and rows on the data, so the runtime enforces those.
 """
 
+import math
 from collections.abc import Iterator
 
-from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.diagnostics.wording import format_count, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, PathLabel, SchemePath
 from diamond.dsl.legality.timeline import Segment, iter_segments
 from diamond.dsl.legality.training import get_batch_size
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.vocabulary.data import Arrays, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.policy import Policy
-from diamond.dsl.vocabulary.roles import find_inter_site_axis
+from diamond.dsl.vocabulary.roles import find_inter_site_axis, replicas_agree_after
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
+from diamond.dsl.vocabulary.traits import is_streaming
 
 
 def check_policy(scheme: Scheme) -> Iterator[Finding]:
@@ -37,9 +43,43 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
                 f"`replicas over {axis.name}`",
                 setting="every",
             )
+    yield from check_data_kind(scheme, scheme.policy)
     for segment in iter_segments(scheme, *CLAUSES):
         if segment.axis == axis.name:
             yield from _check_segment(scheme, scheme.policy, segment, axis.size)
+            yield from _check_evaluations(scheme, scheme.policy, segment, axis.size)
+
+
+def check_data_kind(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
+    """Rejects data to which the limits on files, columns or rows cannot be applied."""
+    data = scheme.data
+    if isinstance(data, Table) and data.key is not None:
+        yield _report_violation(
+            "`key` discloses the targets and a digest of each key, which no policy "
+            "allows",
+            ("data", "key"),
+            "a table without `key`",
+            setting="rows",
+        )
+    has_names = isinstance(data, Table) or (
+        isinstance(data, Arrays) and data.file.endswith(".npz")
+    )
+    is_public = isinstance(data, Digits) or (isinstance(data, Text) and not data.files)
+    has_rows = isinstance(data, Digits | Arrays | Table | Images)
+    # `text` would read a whole table, with the columns that are not allowed.
+    can_limit = {
+        "files": has_rows or isinstance(data, Text),
+        "columns": has_names or is_public,
+        "rows": has_rows,
+    }
+    for setting, is_possible in can_limit.items():
+        if getattr(policy, setting) is not None and not is_possible:
+            yield _report_violation(
+                f"the policy limits `{setting}`, which cannot be checked for this data",
+                ("data",),
+                f"`data table`, a .npz file, or a policy without `{setting}`",
+                setting,
+            )
 
 
 def _check_segment(
@@ -50,6 +90,7 @@ def _check_segment(
     period_path = segment.consistency.path
     if segment.has_explicit_period:
         period_path += ("every",)
+    num_steps = count_update_steps(segment)
     if period < policy.every:
         yield _report_violation(
             f"`{segment.consistency.name}` over `{segment.axis}` exchanges every "
@@ -59,20 +100,26 @@ def _check_segment(
             f"`local(every = {policy.every})`, or a longer period",
             setting="every",
         )
-    if policy.every > 1 or policy.examples > 1:
-        yield from _check_snapshots(policy, segment, period, scheme.train)
-
-    # User-supplied data has no declared batch size, which counts as a violation.
-    batch_size = get_batch_size(scheme)
-    num_examples = (batch_size or 0) // num_sites * period
-    if policy.examples > 1 and num_examples < policy.examples:
-        amount = "an unknown number of" if batch_size is None else f"{num_examples:,}"
+    elif num_steps < policy.every:
         yield _report_violation(
-            f"a site trains on {amount} examples between two exchanges over "
-            f"`{segment.axis}`, but the policy requires {policy.examples:,}",
+            f"with its `fragments` and `delay`, `local` over `{segment.axis}` sends an "
+            f"update of {format_count(num_steps, 'step')}, but the policy requires "
+            f"{policy.every}",
+            period_path,
+            "a longer period, fewer `fragments` or a shorter `delay`",
+            setting="every",
+        )
+    if setting := _find_spacing_setting(policy):
+        yield from _check_snapshots(setting, segment, period, scheme.train)
+    for setting, amount, required in _iter_shortfalls(
+        scheme, policy, num_steps, num_sites
+    ):
+        yield _report_violation(
+            f"a site trains on {amount} between two exchanges over "
+            f"`{segment.axis}`, but the policy requires {required:,}",
             period_path,
             "a longer period, or a larger `batch`",
-            setting="examples",
+            setting,
         )
 
     # Codecs match by type, regardless of arguments. An empty list permits all codecs.
@@ -87,8 +134,124 @@ def _check_segment(
         )
 
 
+def count_update_steps(segment: Segment) -> int:
+    """Returns the fewest steps of training that an exchange of the segment reveals."""
+    rule = segment.consistency.term
+    if not isinstance(rule, Local):
+        return segment.period or 1
+    # A merge can overwrite what was learnt during the delay. The first fragment leaves
+    # after a part of the period.
+    overwritten = 0 if rule.progress == "keep" else rule.delay
+    return max(1, min(rule.every // rule.fragments, rule.every - overwritten))
+
+
+def _find_spacing_setting(policy: Policy) -> str | None:
+    """Returns the first setting that keeps exchanges apart, if there is one."""
+    limits = {"every": policy.every, "examples": policy.examples, "rows": policy.rows}
+    return next((name for name, limit in limits.items() if (limit or 1) > 1), None)
+
+
+def _iter_shortfalls(
+    scheme: Scheme, policy: Policy, num_steps: int, num_sites: int
+) -> Iterator[tuple[str, str, int]]:
+    """Yields `(setting, amount, limit)` if `num_steps` have too few examples."""
+    # User-supplied data has no declared batch size, which counts as a violation.
+    batch_size = get_batch_size(scheme)
+    num_examples = (batch_size or 0) // num_sites * num_steps
+    if policy.examples > 1 and num_examples < policy.examples:
+        amount = "an unknown number of" if batch_size is None else f"{num_examples:,}"
+        yield "examples", f"{amount} examples", policy.examples
+    # The end of one epoch may have the same rows as the start of the next.
+    num_rows = math.ceil(num_examples / 2)
+    if batch_size is not None and policy.rows and num_rows < policy.rows:
+        amount = f"{num_examples:,} examples, which may be {num_rows:,} distinct rows,"
+        yield "rows", amount, policy.rows
+
+
+def _check_evaluations(
+    scheme: Scheme, policy: Policy, segment: Segment, num_sites: int
+) -> Iterator[Finding]:
+    """Holds the evaluations at which replicas differ to the rules for exchanges."""
+    train = scheme.train
+    codecs = {type(term) for term in policy.compression}
+    for name, step in _list_evaluations(train, segment):
+        if replicas_agree_after(scheme, step):
+            continue
+        subject = f"the evaluation after step {step:,} averages the sites' models"
+        path, way_out = ("train", name), "a step that ends with an exchange"
+        if train.average is not None:
+            path, way_out = ("train", "average"), "no `average`"
+        algorithm = segment.algorithm.term
+        if not isinstance(algorithm, Local) or is_streaming(algorithm):
+            way_out = f"plain `local` over `{segment.axis}`"
+        if codecs and NoCompression not in codecs:
+            yield _report_violation(
+                f"{subject} without compression, which the policy does not allow",
+                path,
+                f"{way_out}, or `none` among the policy's codecs",
+                setting="compression",
+            )
+            codecs = set()  # Once is enough.
+        num_steps = _count_evaluated_steps(train, segment, step)
+        if num_steps >= count_update_steps(segment):
+            continue  # Checked with the exchanges.
+        shortfalls = list(_iter_shortfalls(scheme, policy, num_steps, num_sites))
+        if num_steps < policy.every:
+            shortfalls = [("every", format_count(num_steps, "step"), policy.every)]
+        for setting, amount, required in shortfalls:
+            yield _report_violation(
+                f"{subject}, which reveals an update of {amount.rstrip(',')}, but the "
+                f"policy requires {required:,}",
+                path,
+                way_out,
+                setting,
+            )
+            return
+
+
+def _list_evaluations(train: Train, segment: Segment) -> list[tuple[str, int]]:
+    """Returns the settings and steps of the evaluations that stand for all others.
+
+    Durations in epochs are skipped. They are checked again once they are in steps.
+    """
+    end = math.inf if isinstance(train.steps, Epochs) else train.steps
+    evaluations = []
+    if train.evaluate is not None and not isinstance(train.evaluate, Epochs):
+        # If the replicas agree at two in a row, they agree at all of the segment.
+        first = (segment.start // train.evaluate + 1) * train.evaluate
+        steps = (first, first + train.evaluate)
+        evaluations += [("evaluate", step) for step in steps if step < end]
+    if not isinstance(train.steps, Epochs):
+        evaluations.append(("steps", train.steps))
+    stop = segment.stop or math.inf
+    return [(name, step) for name, step in evaluations if segment.start < step <= stop]
+
+
+def _count_evaluated_steps(train: Train, segment: Segment, step: int) -> int:
+    """Returns the fewest steps between an evaluated model and one that others know."""
+    rule, period = segment.consistency.term, segment.period or 1
+    elapsed = step - segment.consistency.start
+    gaps = [elapsed % period or period]
+    if isinstance(rule, Local) and is_streaming(rule):
+        gaps, interval = [elapsed], max(1, period // rule.fragments)
+        for first in range(interval, min(period, elapsed) + 1, interval):
+            since_sent = (elapsed - first) % period
+            is_merged = rule.progress == "merge" and since_sent >= rule.delay
+            if is_merged:
+                gaps.append(since_sent - rule.delay)
+            if rule.merge or not is_merged:  # Else nothing is left of what was sent.
+                gaps.append(since_sent)
+        if train.evaluate and not isinstance(train.evaluate, Epochs):
+            gaps.append(step % train.evaluate)
+    if train.average is not None:
+        # The average mostly consists of so many of the latest steps. See `Ema`.
+        decay = min(train.average.decay, (1 + step) / (10 + step))
+        gaps.append(round(1 / (1 - decay)))
+    return min(gap for gap in gaps if gap)
+
+
 def _check_snapshots(
-    policy: Policy, segment: Segment, period: int, train: Train
+    setting: str, segment: Segment, period: int, train: Train
 ) -> Iterator[Finding]:
     """Requires evaluations and checkpoints to coincide with exchanges.
 
@@ -110,7 +273,7 @@ def _check_snapshots(
                 f"`{segment.axis}`",
                 ("train", name),
                 expected,
-                setting="every" if policy.every > 1 else "examples",
+                setting,
             )
 
 

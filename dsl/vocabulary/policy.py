@@ -6,17 +6,21 @@ the policy in a separate file and passes it with `--policy`:
     policy { every = 50; compression = [int8, int4]; bytes = 1 GB }
 
 `legality/policy.py` checks the frequency and the codecs statically. The runtime
-enforces the byte limits, which depend on the size of the model.
+enforces the limits that depend on the data (`runtime/data/limits.py`), and the byte
+limits, which depend on the size of the model.
 """
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.compression import Compression
 
+# The smallest cell that statistical offices commonly publish.
+DEFAULT_ROWS = 5
+
 
 @record
 class Policy(Term):
-    """Limits on a site's outgoing traffic.
+    """Limits on the data that a site uses, and on its outgoing traffic.
 
     Even with the defaults, a policy only permits exchanges between replicas. A
     parallelism strategy, which sends activations or shards, must not span the sites.
@@ -33,7 +37,8 @@ class Policy(Term):
         minimum=1,
     )
     examples: int = arg(
-        "minimum number of examples that a site trains on between exchanges",
+        "minimum number of examples that a site trains on between exchanges, "
+        "with repeats",
         default=1,
         minimum=1,
     )
@@ -50,4 +55,21 @@ class Policy(Term):
         default=None,
         unit="bytes",
         minimum=0.0,
+    )
+    files: tuple[str, ...] | None = arg(
+        "files and directories that a scheme may read, as patterns relative to the "
+        "scheme; by default, all",
+        default=None,
+    )
+    columns: tuple[str, ...] | None = arg(
+        "columns of a table, or arrays of a .npz file, that a scheme may use, with `*` "
+        "as a wildcard; by default, all",
+        default=None,
+        allows_bare_name=True,
+    )
+    rows: int | None = arg(
+        "minimum number of distinct rows behind a statistic, a category, a class or an "
+        f"update; by default, {DEFAULT_ROWS} for all but single updates",
+        default=None,
+        minimum=1,
     )

@@ -8,10 +8,14 @@ These facts hold for any scheme, whether or not it is legal.
 from collections.abc import Iterator
 from typing import TypeVar
 
+from diamond.dsl.vocabulary.centralization import Gossip
+from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.parallelism import Ensemble, Features
 from diamond.dsl.vocabulary.partition import Files, Partition
+from diamond.dsl.vocabulary.phases import list_phases
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.dsl.vocabulary.traits import LOOSE_RULES, is_streaming
 
 TermT = TypeVar("TermT")
 
@@ -66,6 +70,40 @@ def count_sites(scheme: Scheme) -> int:
     """Returns the number of sites, which is 1 if there is no site axis."""
     axis = find_site_axis(scheme)
     return axis.size if axis else 1
+
+
+def replicas_agree_after(scheme: Scheme, num_steps: int) -> bool:
+    """Returns whether all sites would evaluate the same model after `num_steps`.
+
+    That model is the parameters or their running average, and the batch statistics.
+    Equality by coincidence, as after gossip over a complete graph, does not count.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Replicas
+        >>> replicas = (Replicas("site", consistency=Local(every=50)),)
+        >>> scheme = Scheme("a", mesh=(Axis("site", 2),), replicas=replicas)
+        >>> replicas_agree_after(scheme, 100), replicas_agree_after(scheme, 101)
+        (True, False)
+    """
+    axis = find_site_axis(scheme)
+    if axis is None or axis.size == 1:
+        return True
+    block = next(block for block in scheme.replicas if block.axis == axis.name)
+    for topology in list_phases(block.centralization):
+        if topology.start < num_steps and isinstance(topology.value, Gossip):
+            return False
+    for phase in list_phases(block.consistency):
+        rule = phase.value
+        if phase.start >= num_steps or not isinstance(rule, LOOSE_RULES):
+            continue
+        if not isinstance(rule, Local) or is_streaming(rule):
+            return False
+        # A running average remembers the steps between two exchanges.
+        if scheme.train.average is not None and rule.every > 1:
+            return False
+        if (min(phase.stop or num_steps, num_steps) - phase.start) % rule.every:
+            return False
+    return True
 
 
 def get_partition(scheme: Scheme) -> Partition | None:

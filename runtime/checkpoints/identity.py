@@ -34,7 +34,7 @@ from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.checkpoints.layout import MESH_FIELD, drop_layout
-from diamond.runtime.data.dataset import CONTENTS_KEY, Fingerprint
+from diamond.runtime.data.dataset import CONTENTS_KEY, NUMBERED_FILE_KEY, Fingerprint
 from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.failures import SetupError
 
@@ -167,9 +167,19 @@ def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
     """Upgrades the data digests of an old checkpoint to the current format.
 
     Old checkpoints have one digest for all arrays. If the dataset still matches it, the
-    current digests are substituted. Newer metadata is returned unchanged.
+    current digests are substituted. Files that a policy knows by number, now or then,
+    are recognized by their digests. Other metadata is returned unchanged.
     """
     fields = _read_strings(saved, "fields")
+    for key in [key for key in fingerprint.digests if key not in fields]:
+        for old, digest in fields.items():
+            is_same = (
+                old not in fingerprint.digests and digest == fingerprint.digests[key]
+            )
+            if is_same and NUMBERED_FILE_KEY in old + key:
+                fields[key] = fields.pop(old)
+                saved = {**saved, "fields": fields}
+                break
     if fingerprint.legacy_digest is None or CONTENTS_KEY not in fields:
         return saved
     digest = fields.pop(CONTENTS_KEY)

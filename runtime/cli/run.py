@@ -116,6 +116,7 @@ def run(
             overlap=overlap,
             note=heartbeat.note,
             run_dir=run_dir,
+            policies=[policy] if policy else [],
         )
         log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
         # Byte budgets can span runs, so usage is logged beside the policy file.

@@ -33,6 +33,8 @@ MAX_LISTED_CLASSES = 20
 EXAMPLE_WEIGHT = "w"
 # Checkpoint key of the digest of all data, and key prefix of per-file digests.
 CONTENTS_KEY = "data contents"
+# Key prefix of the digest of a file whose name stays at its site.
+NUMBERED_FILE_KEY = f"{CONTENTS_KEY} of file #"
 
 
 def no_log(text: str) -> None:

@@ -11,52 +11,50 @@ Processes then exchange metadata such as counts, shapes and digests, but no exam
 import contextlib
 import dataclasses
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict, cast
+from typing import TYPE_CHECKING, Any
 
-from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Table
+from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table
+from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
-from diamond.dsl.vocabulary.roles import PARTY, SITE, count_sites, find_party_axis
+from diamond.dsl.vocabulary.policy import Policy
+from diamond.dsl.vocabulary.roles import (
+    PARTY,
+    SITE,
+    count_sites,
+    find_party_axis,
+    get_partition,
+)
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     Dataset,
-    Fingerprint,
     GatherResults,
     LogFn,
     format_numbering,
-    merge_dicts,
     no_log,
 )
+from diamond.runtime.data.limits import DataLimits, make_limits
 from diamond.runtime.data.open import explain_missing_library, open_data, scan_data
 from diamond.runtime.data.partition import partition_dataset
-from diamond.runtime.data.sites import (
-    SiteCounts,
-    SiteDataset,
-    count_examples,
-    read_classes,
+from diamond.runtime.data.site_summaries import (
+    coalesce,
+    combine_local_sites,
+    list_local_sites,
 )
+from diamond.runtime.data.site_summaries import (
+    gather_site_metadata as gather_site_metadata,
+)
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.table.scans import check_scan
 from diamond.runtime.failures import DataError
 
 if TYPE_CHECKING:
     from diamond.runtime.data.table.open import ScannedTable
-    from diamond.runtime.data.table.stream import StreamedTable
 
 MAX_LISTED_SITES = 8
-
-
-class _SiteSummary(TypedDict):
-    """The metadata of a site that is sent to the other processes as JSON."""
-
-    num_train: int
-    num_held_out: int
-    class_counts: list[tuple[int, int]]  # pairs, since JSON keys must be strings
-    classes: int | None
-    shapes: dict[str, str]
-    digests: dict[str, str]
-    checksums: dict[str, str]
 
 
 def gather_locally(function: Callable[[], Any]) -> list[Any]:
@@ -71,6 +69,7 @@ def open_scheme_data(
     num_processes: int = 1,
     log: LogFn = no_log,
     gather_results: GatherResults = gather_locally,
+    policies: Sequence[Policy] = (),
 ) -> Dataset:
     """Opens the part of a scheme's data that this process needs.
 
@@ -84,9 +83,11 @@ def open_scheme_data(
         num_processes: Number of processes. Each hosts a contiguous range of sites.
         log: Receives progress messages, e.g. about slow file conversions.
         gather_results: Runs a function in every process and returns all results.
+        policies: Limits on the local sites' data, besides those of the scheme's own
+            policy. They are checked before anything is handed to `gather_results`.
 
     Raises:
-        DataError: If the data is missing or invalid.
+        DataError: If the data is missing or invalid, or a policy forbids its use.
 
     Example:
         >>> from diamond.dsl.vocabulary import Digits
@@ -97,31 +98,71 @@ def open_scheme_data(
     config, seed, loss = scheme.data, scheme.train.seed, scheme.train.loss
     assert config is not None
     num_sites = count_sites(scheme)
+    local_sites = list_local_sites(rank, num_processes, num_sites)
+    limits = make_limits(scheme, root, policies)
     if isinstance(config, Table) and config.key is not None:
         with explain_missing_library("table", "pyarrow"):
             from diamond.runtime.data.table.join import Parties, join_tables
         local_parties, num_parties = _find_parties(scheme, rank, num_processes)
         parties = Parties(local_parties, num_parties, gather_results)
         return join_tables(config, root, seed, loss, parties, log)
-    if not isinstance(config, Digits | Arrays | Table) or config.partition is None:
-        return open_data(config, root, seed, scheme.model, loss, log)
-    if isinstance(config.partition, Files):
-        # Round outwards, because one site may span several processes.
-        stop = math.ceil((rank + 1) * num_sites / num_processes)
-        local_sites = range(rank * num_sites // num_processes, stop)
-        datasets = _open_sites(scheme, local_sites, root, log, gather_results)
-        return _combine_sites(datasets, _summarize_sites(datasets, num_sites))
+    partition = get_partition(scheme)
+    if isinstance(partition, Files):
+        datasets = _open_sites(scheme, local_sites, root, log, gather_results, limits)
+        return combine_local_sites(
+            datasets, num_sites, scheme, hides_file_names=limits is not None
+        )
     # Except with `files`, every process opens the full dataset and splits it.
-    if not isinstance(config, Table):
-        data = open_data(config, root, seed, scheme.model, loss, log)
-        assert isinstance(data, ArrayDataset)
-        return partition_dataset(data, config.partition, num_sites)
-    table = scan_data(config, root, loss, log)
-    return _partition_table(table, config.partition, num_sites, seed, log)
+    data: Dataset
+    if isinstance(config, Table):
+        table = _scan_table(config, root, loss, log, limits)
+        if partition is None:
+            data = table.open(seed, log)
+        else:
+            data = _partition_table(table, partition, num_sites, seed, log)
+    else:
+        data = _open_other(scheme, config, root, log, limits)
+        if partition is not None:
+            assert isinstance(data, ArrayDataset)
+            data = partition_dataset(data, partition, num_sites)
+    if limits and isinstance(data, SiteDataset):
+        read_row = table.make_row_reader() if isinstance(config, Table) else None
+        for site in local_sites:
+            with _name_site_in_errors(site, num_sites):
+                limits.check_examples(data.datasets[site], read_row)
+                limits.check_weights(data.datasets[site])
+    elif limits:
+        limits.check_weights(data)
+    return data
+
+
+def _scan_table(
+    config: Table, root: Path, loss: Loss, log: LogFn, limits: DataLimits | None
+) -> "ScannedTable":
+    """Scans a table, and checks that its statistics may leave."""
+    if limits is None:
+        return scan_data(config, root, loss, log)
+    with explain_missing_library("table", "pyarrow"):
+        from diamond.runtime.data.table.limits import scan_within_limits
+    return scan_within_limits(config, root, loss, log, limits)
+
+
+def _open_other(
+    scheme: Scheme, config: Data, root: Path, log: LogFn, limits: DataLimits | None
+) -> Dataset:
+    """Opens data other than a table, and checks that it may be used."""
+    if limits:
+        limits.check_sources(config)
+    train = scheme.train
+    data = open_data(config, root, train.seed, scheme.model, train.loss, log)
+    if limits and isinstance(config, Digits | Arrays | Images):
+        limits.check_examples(data)
+        limits.check_classes(data)
+    return data
 
 
 def open_present_sites(
-    scheme: Scheme, root: Path, log: LogFn = no_log
+    scheme: Scheme, root: Path, log: LogFn = no_log, policies: Sequence[Policy] = ()
 ) -> SiteDataset | None:
     """Opens data for `diamondc explain` on a machine that lacks some sites' files.
 
@@ -130,7 +171,8 @@ def open_present_sites(
         which suffices for planning. None if all sites or no sites are absent.
 
     Raises:
-        DataError: If the data is invalid or a party's files are absent.
+        DataError: If the data is invalid, a policy forbids its use, or a party's files
+            are absent.
     """
     config = scheme.data
     if isinstance(config, Table) and config.key is not None:
@@ -153,10 +195,11 @@ def open_present_sites(
     absent = tuple(site for site in sites if site not in present)
     if not present or not absent:
         return None
-    datasets = _open_sites(scheme, present, root, log, gather_locally)
+    limits = make_limits(scheme, root, policies)
+    datasets = _open_sites(scheme, present, root, log, gather_locally, limits)
     substitute = datasets[present[0]]
     datasets = {site: datasets.get(site, substitute) for site in sites}
-    data = _combine_sites(datasets, _summarize_sites(datasets, len(sites)))
+    data = combine_local_sites(datasets, len(sites), scheme)
     return dataclasses.replace(data, absent_sites=absent)
 
 
@@ -178,64 +221,57 @@ def _open_sites(
     root: Path,
     log: LogFn,
     gather_results: GatherResults,
+    limits: DataLimits | None,
 ) -> dict[int, Dataset]:
     """Opens the files of the given sites, each with its slice of the batch."""
-    seed, loss, num_sites = scheme.train.seed, scheme.train.loss, count_sites(scheme)
+    num_sites = count_sites(scheme)
     configs = {site: _make_site_config(scheme.data, site, num_sites) for site in sites}
     datasets = {}
-    if not isinstance(scheme.data, Table):
-        for site, config in configs.items():
-            with _name_site_in_errors(site, num_sites):
-                datasets[site] = open_data(config, root, seed, scheme.model, loss, log)
-        return datasets
+    if isinstance(scheme.data, Table):
+        datasets = _open_tables(scheme, configs, root, log, gather_results, limits)
+    for site, config in configs.items():
+        with _name_site_in_errors(site, num_sites):
+            if site not in datasets:
+                datasets[site] = _open_other(scheme, config, root, log, limits)
+            if limits:
+                limits.check_weights(datasets[site])
+    return datasets
 
-    # Tables merge their statistics, so that all sites encode rows alike.
+
+def _open_tables(
+    scheme: Scheme,
+    configs: dict[int, Table],
+    root: Path,
+    log: LogFn,
+    gather_results: GatherResults,
+    limits: DataLimits | None,
+) -> dict[int, Dataset]:
+    """Opens tables with merged statistics, so that all sites encode rows alike."""
+    seed, loss, num_sites = scheme.train.seed, scheme.train.loss, count_sites(scheme)
     tables: dict[int, ScannedTable] = {}
+    own: list[Any] = [None] * num_sites
 
     def scan_sites() -> list[Any]:
         # Files are read inside the gather, so that a failure reaches every process.
-        for site in sites:
+        for site, config in configs.items():
             with _name_site_in_errors(site, num_sites):
-                tables[site] = scan_data(configs[site], root, loss, log)
-        return [
-            (tables[site].layout, tables[site].stats) if site in tables else None
-            for site in range(num_sites)
-        ]
+                tables[site] = _scan_table(config, root, loss, log, limits)
+                own[site] = tables[site].disclose()
+        return own
 
-    scans = _coalesce(gather_results(scan_sites))
-    first_table = tables[sites[0]]
+    by_process = gather_results(scan_sites)
+    scans = coalesce(own, by_process, check_scan)
+    first_table = next(iter(tables.values()))
+    if len(by_process) == 1:  # `explain` estimates the sites whose files are absent.
+        scans = [scan or first_table.disclose() for scan in scans]
     stats = first_table.merge_sites(scans)
+    datasets = {}
     for site, table in tables.items():
         # All sites would log the same class names.
         site_log = log if table is first_table else no_log
         with _name_site_in_errors(site, num_sites):
             datasets[site] = table.open(seed, site_log, stats)
     return datasets
-
-
-def gather_site_metadata(
-    data: Dataset, all_gather: Callable[[Any], list[Any]]
-) -> Dataset:
-    """Completes a dataset with the counts, classes and digests of remote sites.
-
-    Every process must call this. Data without remote sites is returned unchanged.
-
-    Args:
-        data: Result of `open_scheme_data` in this process.
-        all_gather: Gathers one JSON-serializable value from every process.
-
-    Raises:
-        DataError: If example shapes differ between sites.
-    """
-    if not isinstance(data, SiteDataset) or data.has_all_sites:
-        return data
-    summaries = _summarize_sites(data.datasets, len(data.counts))
-    return _combine_sites(data.datasets, _coalesce([summaries, *all_gather(summaries)]))
-
-
-def _coalesce(by_process: Sequence[Sequence[Any]]) -> list[Any]:
-    """Returns, for each site, the first value from any process that is not None."""
-    return [next(filter(None, site), None) for site in zip(*by_process, strict=True)]
 
 
 def _find_parties(
@@ -303,55 +339,3 @@ def _name_site_in_errors(site: int, num_sites: int) -> Iterator[None]:
         raise DataError(
             f"site {site}, which has 1/{num_sites} of each batch: {error}"
         ) from error
-
-
-def _summarize_sites(
-    datasets: Mapping[int, Dataset], num_sites: int
-) -> list[_SiteSummary | None]:
-    """Returns a summary of each site, or None if another process has opened it."""
-    summaries: list[_SiteSummary | None] = [None] * num_sites
-    for site, data in datasets.items():
-        if isinstance(data, ArrayDataset):
-            counts = count_examples(data, read_classes(data))
-        else:  # counted when it was opened; importing its class would require pyarrow
-            counts = cast("StreamedTable", data).counts
-        shapes = data.example_shapes().items()
-        summaries[site] = _SiteSummary(
-            num_train=counts.num_train,
-            num_held_out=counts.num_held_out,
-            class_counts=list(counts.by_class.items()),
-            classes=data.num_classes,
-            shapes={name: f"{list(x.shape[1:])} of {x.dtype}" for name, x in shapes},
-            digests=dict(data.fingerprint.digests),
-            checksums=dict(data.fingerprint.checksums),
-        )
-    return summaries
-
-
-def _combine_sites(
-    datasets: Mapping[int, Dataset], summaries: Sequence[_SiteSummary | None]
-) -> SiteDataset:
-    """Builds the dataset of all sites. A site without a summary counts as empty."""
-    available = [(site, summary) for site, summary in enumerate(summaries) if summary]
-    first_site, expected = available[0]
-    counts = [SiteCounts(0, 0, {})] * len(summaries)
-    for site, summary in available:
-        if summary["shapes"] != expected["shapes"]:
-            raise DataError(
-                f"site {site} has example shapes {summary['shapes']}, but site "
-                f"{first_site} has {expected['shapes']}"
-            )
-        counts[site] = SiteCounts(
-            summary["num_train"], summary["num_held_out"], dict(summary["class_counts"])
-        )
-    digests = merge_dicts(summary["digests"] for _, summary in available)
-    checksums = merge_dicts(summary["checksums"] for _, summary in available)
-    # A site may lack the highest classes, so take the maximum over sites.
-    classes_per_site: list[Any] = [summary["classes"] for _, summary in available]
-    num_classes = None if None in classes_per_site else max(classes_per_site)
-    # Only local files have block checksums. Preprocessing is the same at all sites.
-    fingerprints = [data.fingerprint for data in datasets.values()]
-    files = merge_dicts(fingerprint.files for fingerprint in fingerprints)
-    preprocessing = fingerprints[0].preprocessing
-    fingerprint = Fingerprint(digests, checksums, files, preprocessing=preprocessing)
-    return SiteDataset(datasets, tuple(counts), num_classes, fingerprint)

@@ -8,7 +8,7 @@ sharding it along that axis gives each site exactly its examples.
 import dataclasses
 import math
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -60,6 +60,7 @@ class SiteDataset:
         fingerprint: Digests that identify the data of all sites.
         absent_sites: Sites whose files are unavailable and whose entry in `datasets` is
             a substitute. Such a dataset can be used for planning only.
+        summaries: What each local site tells the others, until they have been told.
     """
 
     datasets: Mapping[int, Dataset]
@@ -67,6 +68,7 @@ class SiteDataset:
     num_classes: int | None
     fingerprint: Fingerprint
     absent_sites: tuple[int, ...] = ()
+    summaries: tuple[Any, ...] = ()
 
     @property
     def has_all_sites(self) -> bool:

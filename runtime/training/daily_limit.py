@@ -1,41 +1,22 @@
 """Enforces a site's quotas on outgoing bytes, per run and per rolling 24 hours.
 
 A site is one participant in a federated run, and its policy file may cap its daily
-traffic. Usage is shared by all runs under that policy, through a ledger beside it:
-
-    site.diamond         the policy
-    site.diamond.sent    [[unix_time, bytes], ...] for the last 24 hours
-
-Bytes are recorded before they are sent, so a killed process can only overcount. In this
-module, an "exchange" is a step that sends anything to other sites.
+traffic. Usage is shared by all runs under that policy, through a `Ledger` beside it. In
+this module, an "exchange" is a step that sends anything to other sites.
 """
 
-import contextlib
-import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
-from typing import NamedTuple
 
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.program import MAX_STEPS_IN_FLIGHT
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
-from diamond.runtime import files
-from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.policy.ledger import Ledger
 from diamond.runtime.training.sent_bytes import make_byte_counter
-from diamond.runtime.untrusted_json import parse_json
-
-DAY_SECONDS = 24 * 60 * 60
-MAX_LEDGER_BYTES = 2**20
-
-
-class _LedgerEntry(NamedTuple):
-    timestamp: float
-    num_bytes: float
 
 
 @dataclass
@@ -99,7 +80,7 @@ class DailyLimit:
             while end < self.total_steps and num_bytes + self.bytes_at(end) <= budget:
                 num_bytes += self.bytes_at(end)
                 end += 1
-            if refusal := self._charge_ledger(num_bytes):
+            if refusal := Ledger(self.ledger).charge(num_bytes, self.max_bytes):
                 return refusal
             self._reserved_until = end
         self._next_check_step = exchange_step + 1
@@ -111,54 +92,9 @@ class DailyLimit:
             step += 1
         return step
 
-    def _charge_ledger(self, num_bytes: float) -> str | None:
-        """Adds `num_bytes` to the ledger, or returns why they do not fit."""
-        limit = format_bytes(self.max_bytes)
-        if num_bytes > self.max_bytes:
-            return (
-                f"this site's policy allows {limit} a day, and the next two exchanges "
-                f"send {format_bytes(num_bytes)}: choose a smaller codec"
-            )
-        with self._edit_ledger() as entries:
-            used_bytes = sum(entry.num_bytes for entry in entries)
-            if used_bytes + num_bytes <= self.max_bytes:
-                entries.append(_LedgerEntry(int(time.time()), num_bytes))
-                return None
-        sent = format_bytes(used_bytes)
-        # Expire entries, oldest first, to find out when the request will fit.
-        for entry in entries:
-            used_bytes -= entry.num_bytes
-            if used_bytes + num_bytes <= self.max_bytes:
-                break
-        expiry = datetime.fromtimestamp(entry.timestamp + DAY_SECONDS)
-        return (
-            f"this site's policy allows {limit} a day, and {sent} were sent in the "
-            f"last 24 hours: rerun the command to resume after {expiry:%Y-%m-%d %H:%M}"
-        )
-
-    @contextlib.contextmanager
-    def _edit_ledger(self) -> Iterator[list[_LedgerEntry]]:
-        """Yields the unexpired entries under a lock, then writes the list back."""
-        directory, name = self.ledger.parent, self.ledger.name
-        try:
-            with files.lock_directory(directory):
-                entries = []
-                with contextlib.suppress(FileNotFoundError):
-                    data = files.read_regular(directory, name, MAX_LEDGER_BYTES)
-                    entries = [_LedgerEntry(*row) for row in parse_json(data)]
-                cutoff = time.time() - DAY_SECONDS
-                recent = [entry for entry in entries if entry.timestamp > cutoff]
-                yield recent
-                files.write_atomic(directory, name, json.dumps(recent).encode())
-        except (OSError, ValueError, TypeError, LookupError) as error:
-            raise SetupError(
-                f"the traffic ledger {self.ledger} cannot be used: "
-                f"{format_reason(error)}"
-            ) from error
-
 
 def enforce_policy(
-    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path, num_processes: int
+    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path
 ) -> DailyLimit | None:
     """Checks a site's total quota before training, and returns its daily limit.
 
@@ -167,24 +103,16 @@ def enforce_policy(
         plan: The compiler's schedule of messages for `scheme`.
         policy: The site's restrictions.
         ledger: Path of the site's ledger.
-        num_processes: Total number of processes in the run.
 
     Returns:
         The limit, or None if the policy has no daily quota or no axis connects sites.
 
     Raises:
-        SetupError: If there are more processes than sites. Inner mesh axes would then
-            cross the network too, and their traffic is not counted.
         InvalidSchemeError: If the run would exceed the total quota.
     """
     axis = find_inter_site_axis(scheme)
     if axis is None:
         return None
-    if num_processes > axis.size:
-        raise SetupError(
-            f"a policy needs a process for each site, but {num_processes} processes "
-            f"share the {axis.size} members of `{axis.name}`"
-        )
     # `wire_bytes` is per device and per average step, and every device of a site sends.
     devices_per_site = plan.num_devices // axis.size
     sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps

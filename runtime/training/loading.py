@@ -1,11 +1,13 @@
 """Opens the data and builds the task of a session, with the user's overrides."""
 
 import functools
+from collections.abc import Sequence
 from pathlib import Path
 
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
@@ -13,6 +15,7 @@ from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.failures import (
     InvalidSchemeError,
+    SetupError,
     wrap_value_errors,
 )
 from diamond.runtime.processes import Peers
@@ -33,20 +36,51 @@ def began_in_format_1(run_dir: Path | None, peers: Peers) -> bool:
 
 
 def load_data(
-    scheme: Scheme, root: Path, data: Dataset | None, peers: Peers, note: LogFn
+    scheme: Scheme,
+    root: Path,
+    data: Dataset | None,
+    peers: Peers,
+    note: LogFn,
+    policies: Sequence[Policy] = (),
 ) -> tuple[Dataset, Template]:
     """Opens the scheme's data unless `data` overrides it, on all processes together."""
     if scheme.data is None and data is None:
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
+    with fail_together(peers):
+        _check_enforceable(scheme, data, peers, policies)
     # This may fail on a single host, e.g. on a missing file.
     with fail_together(peers), wrap_value_errors():
         if data is None:
             gather = functools.partial(gather_results, peers)
             data = open_scheme_data(
-                scheme, root, peers.rank, peers.num_processes, note, gather
+                scheme, root, peers.rank, peers.num_processes, note, gather, policies
             )
     data = gather_site_metadata(data, peers.all_gather)
     return flatten_dataset(data, scheme.train.precision, note)
+
+
+def _check_enforceable(
+    scheme: Scheme, data: Dataset | None, peers: Peers, policies: Sequence[Policy]
+) -> None:
+    """Refuses a run in which a policy would miss data or traffic."""
+    axis = find_inter_site_axis(scheme)
+    policies = [policy for policy in (*policies, scheme.policy) if policy is not None]
+    if axis is None or not policies:
+        return
+    if peers.num_processes > axis.size:
+        # Inner mesh axes would cross the network too, and their traffic is not counted.
+        raise SetupError(
+            f"a policy needs a process for each site, but {peers.num_processes} "
+            f"processes share the {axis.size} members of `{axis.name}`"
+        )
+    # `open_present_sites` has checked the sites that it opened.
+    is_checked = data is None or (isinstance(data, SiteDataset) and data.absent_sites)
+    limits = [x for each in policies for x in (each.files, each.columns, each.rows)]
+    if not is_checked and any(limit is not None for limit in limits):
+        raise InvalidSchemeError(
+            "the policy's `files`, `columns` and `rows` cannot be checked for data "
+            "from Python: use the scheme's `data` block, or remove these limits"
+        )
 
 
 def build_task(

@@ -98,7 +98,7 @@ def run_session(
     limits = []
     if policies and session.engine == "mesh":
         limits = [
-            enforce_policy(scheme, session.plan, policy, ledger, peers.num_processes)
+            enforce_policy(scheme, session.plan, policy, ledger)
             for ledger, policy in policies.items()
         ]
         # The bytes are counted from the plan, so the program has to match it.

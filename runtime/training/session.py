@@ -8,7 +8,7 @@ and the program (the compiled JAX step), so each command only pays for what it u
 
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -33,7 +33,7 @@ from diamond.compiler.program.overlap_plan import (
 )
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
-from diamond.dsl.vocabulary import Epochs, Quorum, Scheme, Table
+from diamond.dsl.vocabulary import Epochs, Policy, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.roles import find_site_axis
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices, targets
@@ -209,6 +209,7 @@ def open_session(
     user_data: Dataset | None = None,
     note: LogFn = no_log,
     run_dir: Path | None = None,
+    policies: Sequence[Policy] = (),
 ) -> Session:
     """Loads a scheme's data, initializes the devices and builds the task.
 
@@ -229,6 +230,7 @@ def open_session(
         user_data: A dataset that overrides the scheme's, or None.
         note: Receives messages about slow preparation, such as converting data files.
         run_dir: The run that may be resumed, whose format decides how data is read.
+        policies: Limits on the local sites' data, besides the scheme's own.
 
     Raises:
         SetupError: If devices are missing, or the processes cannot divide the mesh or
@@ -255,7 +257,7 @@ def open_session(
     is_format_1 = began_in_format_1(run_dir, peers)
     with format_1.activate(is_format_1):
         scheme = keep_format_1_model(scheme, root, note)
-        data, template = load_data(scheme, root, user_data, peers, note)
+        data, template = load_data(scheme, root, user_data, peers, note, policies)
     counts_epochs = isinstance(scheme.train.steps, Epochs)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)

@@ -5,10 +5,11 @@ may be used. The `read_*` functions raise a `ValueError` with a sentence fragmen
 as "has missing values". `RowBlock.wrap_errors` adds the file and column name.
 """
 
+import functools
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal, cast
 
 import numpy as np
@@ -19,7 +20,8 @@ from numpy.typing import NDArray
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.runtime.data.table.cells import is_text
 from diamond.runtime.data.table.formats import SPARK_VECTOR_FIELDS, read_libsvm_width
-from diamond.runtime.data.table.source import RowBlock, TableFile
+from diamond.runtime.data.table.source import RowBlock, TableFile, count_rows
+from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
 ColumnKind = Literal["numbers", "vectors", "text", "times", "other"]
@@ -28,6 +30,8 @@ Floats = NDArray[np.float32]
 PANDAS_INDEX = "__index_level_"
 # Maximum number of column names in an error message.
 MAX_LISTED_COLUMNS = 12
+# What pandas and R call a column without a name, when they read and save it again.
+UNNAMED = re.compile(r"|Unnamed: \d+(\.\d+)?|\.\.\.\d+")
 LENGTH_MISMATCH = "has vectors of varying length, expected {}"
 NANOSECONDS = {"s": 1e9, "ms": 1e6, "us": 1e3, "ns": 1.0}
 
@@ -99,19 +103,6 @@ def list_files(blocks: Sequence[RowBlock]) -> Collection[TableFile]:
     """Returns the files or converted parts that the blocks come from."""
     # Deduplicate by identity, because a `TableFile` is not hashable.
     return {id(block.file): block.file for block in blocks}.values()
-
-
-def select_columns(patterns: Iterable[str], names: Collection[str]) -> list[str]:
-    """Like `match_columns`, but a pattern may match nothing."""
-    matches = []
-    for pattern in patterns:
-        # Unlike `fnmatch`, this treats `?` and `[` in column names literally.
-        expression = re.escape(pattern).replace(r"\*", ".*")
-        for flags in (re.DOTALL, re.DOTALL | re.IGNORECASE):
-            if matching := list(filter(re.compile(expression, flags).fullmatch, names)):
-                break
-        matches += matching
-    return list(dict.fromkeys(matches))
 
 
 def match_columns(
@@ -273,3 +264,31 @@ def hash_values(column: pa.ChunkedArray) -> NDArray[np.float64]:
     hashes = np.array([int.from_bytes(digest) for digest in digests], np.float64)
     indices: NDArray[np.int32] = codes.indices.to_numpy(zero_copy_only=False)
     return hashes[indices]
+
+
+def make_row_reader(blocks: Sequence[RowBlock]) -> Callable[[int], str]:
+    """Returns a function from a table-wide row index to a text that equal rows share.
+
+    The text has the columns that are not in use too, since two people may agree in all
+    that are. It omits row numbers and partition directories, in which copies differ.
+    """
+    starts = np.cumsum([0, *count_rows(blocks)])
+
+    @functools.lru_cache(1)
+    def read_block(index: int) -> list[pa.ChunkedArray]:
+        file = blocks[index].file
+        names = sorted(
+            name
+            for name in {*file.names} - {*file.constants}
+            if not (name.startswith(PANDAS_INDEX) or UNNAMED.fullmatch(name))
+        )
+        return list(blocks[index].read(names).columns)
+
+    def read_row(row: int) -> str:
+        index = int(np.searchsorted(starts, row, "right")) - 1
+        cells = (column[int(row - starts[index])] for column in read_block(index))
+        # Python's times lack nanoseconds and may lack the time zone.
+        values = (x.value if pa.types.is_temporal(x.type) else x.as_py() for x in cells)
+        return hashlib.sha256(ascii(list(map(str, values))).encode()).hexdigest()
+
+    return read_row

@@ -6,7 +6,6 @@ column types. The resulting `ColumnLayout` is saved with the run, so that infere
 reads the same columns in the same order.
 """
 
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,6 +17,7 @@ from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_
 from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data.table.columns import (
+    UNNAMED,
     ColumnKind,
     Floats,
     find_width,
@@ -31,8 +31,6 @@ from diamond.runtime.failures import DataError
 
 # Limit on distinct target values, since each class adds one output to the model.
 MAX_CLASSES = 100_000
-# What pandas and R call a column without a name, when they read and save it again.
-UNNAMED = re.compile(r"|Unnamed: \d+(\.\d+)?|\.\.\.\d+")
 
 
 class ColumnLayout(NamedTuple):

@@ -7,7 +7,8 @@ of them scale features and number classes identically.
 """
 
 import functools
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.losses import Loss
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
@@ -28,9 +29,9 @@ from diamond.runtime.data.dataset import (
     no_log,
 )
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table.columns import read_strings
+from diamond.runtime.data.table.columns import make_row_reader, read_strings
 from diamond.runtime.data.table.doubts import list_name_doubts, list_row_doubts
-from diamond.runtime.data.table.examples import ExampleReader
+from diamond.runtime.data.table.examples import ExampleReader, choose_class_encoding
 from diamond.runtime.data.table.inputs import InputEncoder, OneHotRows
 from diamond.runtime.data.table.layout import (
     ColumnLayout,
@@ -148,28 +149,65 @@ class ScannedTable(NamedTuple):
             log(f"warning: {doubt}")
         return reader
 
+    @property
+    def has_probabilities(self) -> bool:
+        """Whether the targets are probabilities rather than two classes."""
+        targets = [target for target, _ in self.stats.target_counts]
+        return (
+            isinstance(self.loss, BinaryCrossEntropy)
+            and not self.layout.has_text_target
+            and len(targets) > 2
+            and all(0 <= target <= 1 for target in targets)
+        )
+
+    def disclose(self) -> tuple[ColumnLayout, TableStats]:
+        """Returns what other sites need of this table to encode their rows alike.
+
+        Raises:
+            DataError: If the targets are no classes, so that they need not leave.
+        """
+        targets = tuple(target for target, _ in self.stats.target_counts)
+        if not all(isinstance(each, str) or np.isfinite(each) for each in targets):
+            raise DataError(f"the target `{self.layout.target}` is not finite")
+        if self.has_probabilities:
+            targets = (0.0, 0.5, 1.0)  # says no more than that
+        elif len(targets) > 2:  # Fewer may be what other sites make valid.
+            # Whether a class index is plausible depends on the rows of all sites.
+            choose_class_encoding(self.layout.target, targets, self.loss, sys.maxsize)
+        # Others need only know whether a class is trained on, to warn if none does.
+        counts = dict(self.stats.target_counts)
+        is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
+        return self.layout, self.stats._replace(target_counts=is_trained)
+
     def merge_sites(self, scans: Sequence[Any]) -> TableStats:
         """Merges the statistics of all sites.
 
         Args:
-            scans: Each site's `(layout, stats)`, possibly after a JSON round trip. None
-                for a site whose files are absent, which this table substitutes for.
+            scans: Each site's result of `disclose`, possibly after a JSON round trip,
+                or None for a site that takes no part.
 
         Raises:
             DataError: If the sites have different columns.
         """
-        scans = [lists_to_tuples(scan) or (self.layout, self.stats) for scan in scans]
-        layouts, site_stats = zip(*scans, strict=True)
-        for site, layout in enumerate(layouts):
-            fields = zip(ColumnLayout._fields, layout, layouts[0], strict=True)
+        present = {i: lists_to_tuples(scan) for i, scan in enumerate(scans) if scan}
+        first_site, (first_layout, _) = next(iter(present.items()))
+        for site, (layout, stats) in present.items():
+            fields = zip(ColumnLayout._fields, layout, first_layout, strict=True)
             for name, actual, expected in fields:
                 if actual != expected:
                     raise DataError(
-                        f"the columns of site {site} differ from those of site 0: "
-                        f"`{name}` is {actual}, expected {expected}"
+                        f"the columns of site {site} differ from those of site "
+                        f"{first_site}: `{name}` is {actual}, expected {expected}"
                         + ("; set `target_type`" if name == "has_text_target" else "")
                     )
-        return functools.reduce(merge_stats, map(TableStats._make, site_stats))
+            if bool(TableStats._make(stats).counts) != bool(self.stats.counts):
+                raise DataError(f"site {site} sent other statistics than are needed")
+        site_stats = (TableStats._make(stats) for _, stats in present.values())
+        return functools.reduce(merge_stats, site_stats)
+
+    def make_row_reader(self) -> Callable[[int], str]:
+        """Returns a function from a row's index to a text that equal rows share."""
+        return make_row_reader(self.blocks)
 
     def factorize_column(self, name: str) -> tuple[list[str], Integers]:
         """Returns a column's sorted distinct values and each row's index into them.

@@ -26,7 +26,6 @@ from diamond.runtime.data.table.columns import (
     list_files,
     match_columns,
     require_columns,
-    select_columns,
 )
 from diamond.runtime.data.table.dialect import Hints, fold_name
 from diamond.runtime.data.table.layout import is_unnamed, list_roles, may_have_classes
@@ -36,6 +35,7 @@ from diamond.runtime.data.table.source import (
     map_in_threads,
     open_blocks,
 )
+from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
 CODE = r"^\s*0\d|[%$€£¥]"  # would parse as a number, but is a name of a class

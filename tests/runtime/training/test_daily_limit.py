@@ -5,8 +5,9 @@ import json
 import pytest
 
 from diamond.runtime.failures import SetupError
-from diamond.runtime.training import daily_limit
-from diamond.runtime.training.daily_limit import DAY_SECONDS, DailyLimit
+from diamond.runtime.policy import ledger
+from diamond.runtime.policy.ledger import DAY_SECONDS
+from diamond.runtime.training.daily_limit import DailyLimit
 
 EVERY, SIZE = 5, 100
 
@@ -30,7 +31,7 @@ def follow(limit, first, last):
 
 def test_a_run_stops_before_it_sends_more(file, monkeypatch):
     now = 1e9
-    monkeypatch.setattr(daily_limit.time, "time", lambda: now)
+    monkeypatch.setattr(ledger.time, "time", lambda: now)
     limit = DailyLimit(file, 3 * SIZE, send_every, total_steps=100)
     # The third is kept for others that are in it when this process has to stop.
     assert follow(limit, 0, 100) == 2 * EVERY
@@ -66,9 +67,9 @@ def test_a_run_that_goes_back_sends_again(file):
 
 def test_steps_that_all_send_are_reserved_together(file, monkeypatch):
     writes = []
-    replace = daily_limit.files.write_atomic
+    replace = ledger.files.write_atomic
     monkeypatch.setattr(
-        daily_limit.files, "write_atomic", lambda *a: (writes.append(a), replace(*a))
+        ledger.files, "write_atomic", lambda *a: (writes.append(a), replace(*a))
     )
     limit = DailyLimit(file, 1000, lambda step: 1, total_steps=2000)
     taken = follow(limit, 0, 2000)

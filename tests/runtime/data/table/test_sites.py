@@ -148,7 +148,8 @@ def test_processes_open_the_tables_of_their_own_sites(root: Path, size: None) ->
     scheme = scheme_of(TERM)
     whole = diamond.open_data(scheme, root)
     for site, data in enumerate(open_apart(root, scheme)):
-        assert data.counts == whole.counts
+        # Only `weights = balanced` needs the counts of the classes.
+        assert data.counts == tuple(c._replace(by_class={}) for c in whole.counts)
         assert data.num_classes == whole.num_classes
         rows = slice(4 * site, 4 * site + 4)
         for step in (0, 5, 20):

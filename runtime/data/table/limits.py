@@ -1,0 +1,115 @@
+"""Enforces a policy on a table, before its statistics and names leave the site."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.losses import Loss
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally
+from diamond.runtime.data.sampling import Integers
+from diamond.runtime.data.table.columns import list_columns, read_strings
+from diamond.runtime.data.table.layout import list_roles
+from diamond.runtime.data.table.open import ScannedTable, scan_table
+from diamond.runtime.data.table.source import RowBlock, find_table_files
+from diamond.runtime.data.table.stats import make_held_out_mask, read_weights
+from diamond.runtime.failures import DataError
+
+
+def scan_within_limits(
+    config: Table, root: Path, loss: Loss, log: LogFn, limits: DataLimits
+) -> ScannedTable:
+    """Like `scan_table`, but refuses files, columns and rows that a policy protects.
+
+    Raises:
+        DataError: If it does, or as `scan_table` does.
+    """
+    patterns = [each for each in (config.files, config.held_out) if type(each) is str]
+    limits.check_files(p for each in patterns for p in find_table_files(root, each))
+    table = scan_table(config, root, loss, log)
+    layout = table.layout
+    used = [*layout.numbers, *layout.categories, layout.target]
+    names = list(list_columns(table.blocks))
+    path = table.blocks[0].file.path
+    limits.check_columns(path, [*used, *list_roles(config).values()], names)
+    if all(policy.columns is None for policy in limits.policies):
+        _check_header(table, used)
+    if limits.min_rows > 1:
+        _check_rows(table, limits)
+    return table
+
+
+def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
+    """Refuses to send column names that may be the values of a row."""
+    config = table.config
+    named = {config.target, *config.inputs, *config.categories}
+    for block in table.blocks:
+        line = block.file.dialect.header if block.file.dialect else 0
+        if (config.header or line > 1) and not named.issuperset(used):
+            raise DataError(
+                f"{block.file.path}, line {line}: these column names would leave the "
+                "site, and may be a row of data: name each in `inputs` or "
+                "`categories`, or in the policy's `columns`"
+            )
+
+
+def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
+    """Refuses a table with too few distinct rows in a split, a mean or a name."""
+    config, layout, stats = table.config, table.layout, table.stats
+    named = list(layout.categories)
+    # Probabilities do not leave.
+    if layout.has_classes and not table.has_probabilities:
+        named.append(layout.target)
+    sparse = [i for i, count in enumerate(stats.counts) if 0 < count < stats.num_train]
+    tally, start = RowTally(limits.min_rows, table.make_row_reader()), 0
+    first_rows: dict[tuple[str, Any], tuple[RowBlock, int]] = {}
+    for index, block in enumerate(table.blocks):
+        rows = start + np.arange(block.num_rows)
+        is_train = ~make_held_out_mask(index, block, config, table.split)
+        counts = np.ones(block.num_rows, bool)
+        if config.weight:
+            counts = read_weights(block, config.weight) > 0
+        train, held_out = rows[is_train & counts], rows[~is_train & counts]
+        limits.add_examples(tally, train, held_out, stats.num_train)
+        if sparse:
+            is_given = np.isfinite(layout.read_numbers(block))
+            for feature in sparse:
+                tally.add(feature, rows[is_train & is_given[:, feature]])
+        for name in named:
+            for value, positions in _group_rows(block, name):
+                first_rows.setdefault((name, value), (block, positions[0]))
+                tally.add((name, value), rows[positions[is_train[positions]]])
+        start += block.num_rows
+
+    small = tally.list_small()
+    for cell in sorted(small, key=lambda cell: cell not in ADVICE):
+        if cell in ADVICE:
+            raise limits.refuse_rows(f"`{config.files}`: {cell}", ADVICE[cell])
+        if isinstance(cell, int):
+            name = layout.find_column(cell)
+            subject = f"`{config.files}`: the mean of `{name}` would be that of"
+            raise limits.refuse_rows(subject, "leave the column out of `inputs`")
+        name, (block, row) = cell[0], first_rows[cell]
+        count = sum(isinstance(each, tuple) and each[0] == name for each in small)
+        others = f" and {count - 1:,} others" if count > 1 else ""
+        raise limits.refuse_rows(
+            f"{block.locate(row)}: this value of `{name}`{others} would leave the "
+            "site, each behind",
+            "merge rare values, or do not use the column",
+        )
+
+
+def _group_rows(block: RowBlock, name: str) -> list[tuple[str, Integers]]:
+    """Returns each value of a column that is not missing, with its rows."""
+    with block.wrap_errors(name):
+        encoded = read_strings(block.read_column(name)).combine_chunks()
+    encoded = encoded.dictionary_encode()
+    codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
+    order = np.argsort(codes, kind="stable")
+    starts = np.searchsorted(codes[order], np.arange(len(encoded.dictionary)))
+    groups = np.split(order, starts)[1:]  # The first has the missing values.
+    return list(zip(encoded.dictionary.to_pylist(), groups, strict=True))

@@ -1,0 +1,4 @@
+"""What leaves a site: its description, and the ledger of its bytes."""
+
+from diamond.runtime.policy.disclosure import describe_statistics as describe_statistics
+from diamond.runtime.policy.ledger import Ledger as Ledger

@@ -1,0 +1,70 @@
+"""Describes what leaves a site besides its updates."""
+
+from collections.abc import Sequence
+
+from diamond.dsl.diagnostics.wording import format_count, shorten
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.data.site_summaries import shares_class_counts
+
+MAX_LISTED_NAMES = 12
+
+
+def describe_statistics(scheme: Scheme, data: Dataset) -> list[str]:
+    """Returns a line for each kind of statistic or name that leaves a site.
+
+    Args:
+        scheme: The scheme that the data was opened for.
+        data: The site's data. If it has several sites, their names are listed together.
+
+    Example:
+        >>> from pathlib import Path
+        >>> from diamond.dsl.vocabulary import Digits
+        >>> from diamond.runtime.data import open_data
+        >>> scheme = Scheme("a", data=Digits())
+        >>> describe_statistics(scheme, open_data(scheme.data, Path(".")))[-1]
+        'the number of classes'
+    """
+    lines = [
+        "the numbers of training and held-out examples, and the shape of an example",
+        "a digest of each file, and its name (under a policy, only one that the scheme "
+        "spells out)",
+    ]
+    config, preprocessing = scheme.data, data.fingerprint.preprocessing
+    classes = preprocessing.get("classes")
+    subject = ""
+    if isinstance(config, Table) and "layout" in preprocessing:
+        layout, stats = preprocessing["layout"], preprocessing["survey"]
+        columns = [*layout.numbers, *layout.categories, layout.target]
+        lines.append(f"the names of {_list_names(columns, 'column')}")
+        if stats.counts:
+            listing = _list_names(layout.numbers, "column")
+            lines.append(f"the count, mean and variance of {listing}")
+        for name, values in zip(layout.categories, stats.categories, strict=True):
+            lines.append(f"of {_quote(name)}, {_list_names(values, 'value')}")
+        if config.weight:
+            lines.append(f"the sum of {_quote(config.weight)}")
+        subject = f"of {_quote(layout.target)}, "
+        if layout.has_classes and not classes:
+            lines.append(f"{subject}the classes that occur")
+    elif data.num_classes is not None and not classes:
+        lines.append("the number of classes")
+    if classes:
+        lines.append(f"{subject}{_list_names(classes, 'class name')}")
+    if shares_class_counts(scheme):
+        lines.append("the number of training examples in each class")
+    return lines
+
+
+def _quote(name: object) -> str:
+    """Quotes a name, whose control characters must not rewrite the terminal."""
+    text = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in str(name))
+    return f"`{shorten(text)}`"
+
+
+def _list_names(names: Sequence[object], noun: str) -> str:
+    listing = ", ".join(map(_quote, names[:MAX_LISTED_NAMES]))
+    num_more = len(names) - MAX_LISTED_NAMES
+    suffix = f" and {num_more:,} more" if num_more > 0 else ""
+    return f"{format_count(len(names), noun)}: {listing}{suffix}"
