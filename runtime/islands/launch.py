@@ -7,11 +7,13 @@ See docs/actors.md for the user-facing behavior.
 """
 
 import contextlib
+import math
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
-from diamond.compiler.program.build import build_program
-from diamond.compiler.step.state import State
+import jax
+
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.failures import RunInterruptedError
@@ -32,7 +34,7 @@ from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import open_session
 
 
 def launch_islands(
@@ -97,8 +99,8 @@ def launch_islands(
         job.checkpointer.recover()
         start_step, _ = job.find_start()
         job.checkpointer.load_checksums()
-        if start_step < scheme.train.steps and not job.has_server:
-            job.store.check_free_space(_find_state_shapes(session))
+        if start_step < scheme.train.steps:
+            job.store.check_free_space(_estimate_state(job))
         # A last round may go past the length, so only a shortened run is meant.
         saved_steps = (
             job.store.metadata(start_step).get("steps", 0) if start_step else 0
@@ -150,13 +152,18 @@ def launch_islands(
     return *collect_result(journal, run, scheme.train), session.plan.wire_bytes()
 
 
-def _find_state_shapes(session: Session) -> State:
-    """Returns the shapes of a checkpoint from rounds, without compiling a step."""
-    shapes, devices = session.data.example_shapes(), session.list_devices()
-    program = build_program(
-        session.scheme, session.task, shapes, devices, overlap=False, plan=session.plan
+def _estimate_state(job: Job) -> Any:
+    """Returns the shapes of a checkpoint's parameters and optimizer state.
+
+    The states of exchanges are left out, since only a member's program knows them.
+    """
+    task, axes = job.session.task, job.session.plan.axes
+    params = jax.eval_shape(task.init, jax.random.key(0))
+    state = {"params": params, "optimizer": jax.eval_shape(task.optimizer.init, params)}
+    copies = 1 if job.has_server else math.prod(a.size for a in axes if a.is_loose)
+    return jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct((copies, *x.shape), x.dtype), state
     )
-    return program.abstract_state
 
 
 def _should_stop(signals: Sequence[int], journal: Journal) -> bool:

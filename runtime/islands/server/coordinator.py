@@ -70,8 +70,6 @@ class ServerCoordinator:
         self._decisions = Decisions(controller, count_batch_shards(scheme))
         self._is_stopping = False
         self._load(start_step)
-        if start_step < scheme.train.steps:
-            self._model.check_free_space()
         self._min_members, self._log_event = min_members, log_event
         self._roster = Roster(scheme.mesh[0].size)
         self._has_started = self._has_ended = False

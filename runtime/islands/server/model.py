@@ -99,10 +99,6 @@ class ServerModel:
         """Saves the current state as the checkpoint of `step`; see `Job.save`."""
         self._job.save(self._state, step, step, best_step, left_out)
 
-    def check_free_space(self) -> None:
-        """Raises `SetupError` if the disk has no room for a checkpoint."""
-        self._job.store.check_free_space(self._state)
-
     def _to_host_leaves(self, params: Params) -> list[Array]:
         """Flattens `params` and the current variables into NumPy arrays."""
         return [np.asarray(x) for x in jax.tree.leaves((params, self._state.variables))]

@@ -171,11 +171,21 @@ def test_each_site_gets_its_metrics(clauses, tmp_path):
     assert list(result.sites) == [pytest.approx(site) for site in expected.sites]
 
 
-@pytest.mark.parametrize("clauses", ENGINES)
-def test_a_full_disk_is_found_before_a_member_starts(clauses, tmp_path, monkeypatch):
+# 610 parameters of 8 bytes, three times with Adam's moments, and for each replica.
+@pytest.mark.parametrize(
+    ("clauses", "needed"),
+    [
+        (ROUNDS, "14.3 KiB"),
+        (SERVER, "14.3 KiB"),
+        ("consistency = local(every = 2)", "28.6 KiB"),
+    ],
+)
+def test_a_full_disk_is_found_before_a_member_starts(
+    clauses, needed, tmp_path, monkeypatch
+):
     disk = type("Disk", (), {"f_bavail": 1, "f_frsize": 512, "f_blocks": 100})
     monkeypatch.setattr("os.statvfs", lambda _: disk)
-    with pytest.raises(SetupError, match="too little space"):
+    with pytest.raises(SetupError, match=f"{needed} needed"):
         launch_islands(
             load_text(write(clauses))[0],
             None,
