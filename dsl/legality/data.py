@@ -10,7 +10,13 @@ from pathlib import PurePath
 
 from diamond.dsl.diagnostics.source import is_url
 from diamond.dsl.legality.finding import Finding, warn_no_effect
-from diamond.dsl.vocabulary.data import Arrays, Data, Images, Table, Text
+from diamond.dsl.vocabulary.data import (
+    Arrays,
+    Data,
+    Table,
+    Text,
+    get_path_arguments,
+)
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -107,21 +113,6 @@ def check_data_paths(source: Data | None) -> Iterator[Finding]:
         if isinstance(name, str) and (reason := find_path_problem(name)):
             fix = "use files in the scheme's directory"
             yield Finding("D141", f"`{name}` {reason}", ("data", argument), help=fix)
-
-
-def get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
-    """Returns the arguments of a data source that can name files."""
-    match source:
-        case Text():
-            return {"files": source.files, "tokenizer": source.tokenizer}
-        case Table() | Images():
-            return {"files": source.files, "held_out": source.held_out}
-        # `targets` is a second file next to a .npy file, but a key within a .npz file.
-        case Arrays() if PurePath(source.file).suffix == ".npy":
-            return {"file": source.file, "targets": source.targets}
-        case Arrays():
-            return {"file": source.file, "held_out": source.held_out}
-    return {}
 
 
 def _find_suffix_problem(source: Arrays) -> Finding | None:

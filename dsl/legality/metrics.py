@@ -9,45 +9,12 @@ from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding, PathLabel
-from diamond.dsl.vocabulary.losses import (
-    BinaryCrossEntropy,
-    CrossEntropy,
-    Huber,
-    Loss,
-    MeanSquaredError,
-)
 from diamond.dsl.vocabulary.metrics import (
-    F1,
-    R2,
-    Accuracy,
-    Auroc,
-    MeanAbsoluteError,
-    Perplexity,
-    TopKAccuracy,
+    supports_loss,
 )
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, term_name
-
-LOSSES_BY_METRIC: dict[type, tuple[type, ...]] = {
-    Accuracy: (CrossEntropy, BinaryCrossEntropy),
-    TopKAccuracy: (CrossEntropy,),
-    F1: (CrossEntropy, BinaryCrossEntropy),
-    Auroc: (CrossEntropy, BinaryCrossEntropy),
-    Perplexity: (CrossEntropy,),
-    MeanAbsoluteError: (MeanSquaredError, Huber),
-    R2: (MeanSquaredError, Huber),
-}
-
-
-def supports_loss(metric: type, loss: Loss) -> bool:
-    """Whether a metric class applies to the outputs of a model trained with `loss`.
-
-    Example:
-        >>> supports_loss(F1, CrossEntropy()), supports_loss(R2, CrossEntropy())
-        (True, False)
-    """
-    return isinstance(loss, LOSSES_BY_METRIC[metric])
 
 
 def check_metrics(scheme: Scheme) -> Iterator[Finding]:

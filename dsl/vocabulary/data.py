@@ -7,6 +7,7 @@ files are only opened at run time, by `runtime/data/`. For federated learning, a
 `partition` splits the examples across sites: the replicas along the outermost axis.
 """
 
+from pathlib import PurePath
 from typing import Any
 
 from diamond.dsl.deprecated import accept_old_arguments
@@ -202,3 +203,18 @@ class Images(Term):
 
 
 Data = Digits | Text | Arrays | Table | Images | PluginData
+
+
+def get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
+    """Returns the arguments of a data source that can name files."""
+    match source:
+        case Text():
+            return {"files": source.files, "tokenizer": source.tokenizer}
+        case Table() | Images():
+            return {"files": source.files, "held_out": source.held_out}
+        # `targets` is a second file next to a .npy file, but a key within a .npz file.
+        case Arrays() if PurePath(source.file).suffix == ".npy":
+            return {"file": source.file, "targets": source.targets}
+        case Arrays():
+            return {"file": source.file, "held_out": source.held_out}
+    return {}

@@ -9,6 +9,13 @@ not match the loss is rejected when the configuration is checked.
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.losses import (
+    BinaryCrossEntropy,
+    CrossEntropy,
+    Huber,
+    Loss,
+    MeanSquaredError,
+)
 
 
 @record
@@ -56,3 +63,24 @@ class R2(Term):
 
 
 Metric = Accuracy | TopKAccuracy | F1 | Auroc | Perplexity | MeanAbsoluteError | R2
+
+
+LOSSES_BY_METRIC: dict[type, tuple[type, ...]] = {
+    Accuracy: (CrossEntropy, BinaryCrossEntropy),
+    TopKAccuracy: (CrossEntropy,),
+    F1: (CrossEntropy, BinaryCrossEntropy),
+    Auroc: (CrossEntropy, BinaryCrossEntropy),
+    Perplexity: (CrossEntropy,),
+    MeanAbsoluteError: (MeanSquaredError, Huber),
+    R2: (MeanSquaredError, Huber),
+}
+
+
+def supports_loss(metric: type, loss: Loss) -> bool:
+    """Whether a metric class applies to the outputs of a model trained with `loss`.
+
+    Example:
+        >>> supports_loss(F1, CrossEntropy()), supports_loss(R2, CrossEntropy())
+        (True, False)
+    """
+    return isinstance(loss, LOSSES_BY_METRIC[metric])

@@ -18,10 +18,17 @@ from typing import Any
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.data import get_path_arguments
 from diamond.dsl.legality.policy import check_data_kind, count_update_steps
 from diamond.dsl.legality.timeline import iter_segments
-from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table, Text
+from diamond.dsl.vocabulary.data import (
+    Arrays,
+    Data,
+    Digits,
+    Images,
+    Table,
+    Text,
+    get_path_arguments,
+)
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.roles import find_inter_site_axis

@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Task
 from diamond.compiler.step.weighted_loss import WEIGHT
-from diamond.dsl.legality.metrics import supports_loss
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.metrics import (
     F1,
@@ -29,6 +28,7 @@ from diamond.dsl.vocabulary.metrics import (
     Metric,
     Perplexity,
     TopKAccuracy,
+    supports_loss,
 )
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train

@@ -9,18 +9,21 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.cli.result import print_result
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.journal import read_events
 from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.replay import select_last_launch
+from diamond.runtime.islands.result import IslandCounts
 from diamond.runtime.islands.transports.threads import ThreadTransport
 from diamond.runtime.progress import NoProgress
 from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from diamond.runtime.training.status import read_status
-from tests.helpers.islands import Run, compile_scheme, write_scheme
+from tests.helpers.islands import Run, compile_scheme, simulate, write_scheme
 from tests.helpers.islands import fp64 as fp64
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -196,3 +199,29 @@ def test_a_full_disk_is_found_before_a_member_starts(
             num_spares=0,
             max_restarts=0,
         )
+
+
+@pytest.mark.parametrize("clauses", ENGINES)
+def test_a_stop_by_signal_adds_no_evaluation_to_the_patience(clauses, tmp_path):
+    options = (
+        "optimizer = sgd(lr = 3.0); evaluate = 8; stop = patience(evaluations = 1)"
+    )
+    run = simulate(write(clauses, train=options), tmp_path, stop_at=0.5)
+    [saved] = run.select("saved")
+    assert 0 < saved["step"] < 8
+    assert run.select("measured") == []
+
+
+def test_json_has_the_same_keys_with_and_without_members(capsys, tmp_path):
+    result = TrainingResult(4, 0.5, {}, None, tmp_path)
+    outputs = []
+    for counts in (None, IslandCounts(2, 1, 0)):
+        print_result("tiny", result, {"site": 8.0}, "json", counts)
+        outputs.append(json.loads(capsys.readouterr().out))
+    mesh, islands = outputs
+    assert mesh.keys() == islands.keys()
+    assert (mesh["meetings"], islands["meetings"], islands["lost_members"]) == (
+        None,
+        2,
+        1,
+    )

@@ -13,8 +13,8 @@ from diamond.runtime.training.skipped_batches import NonFiniteError
 
 SCHEME = """
     model mlp { width = 4; layers = 1 }
-    data arrays { inputs = "x.npy"; targets = "y.npy"; batch = 8 }
-    train { steps = 100; checkpoint = 2; loss = mse }
+    data arrays { file = "x.npy"; targets = "y.npy"; batch = 8 }
+    train { steps = 100; checkpoint = 2; loss = huber }
     mesh { site = 2 }
     replicas over site { consistency = synchronous }
 """
@@ -42,7 +42,7 @@ def test_a_change_is_found_in_a_block_that_any_member_has_read(open_job, tmp_pat
     shard = member.read_to_train(1)  # its half of the first batch
     member.read_to_train(3)  # the last before a checkpoint
     x = np.load(tmp_path / "x.npy")
-    x[int(shard["inputs"][0, 0]) // 4, 1] += 1
+    x[int(shard["x"][0, 0]) // 4, 1] += 1
     np.save(tmp_path / "x.npy", x)
     resumed = open_job()
     with pytest.raises(DataError, match=r"x\.npy has changed"):
