@@ -16,6 +16,7 @@ from jax.experimental import topologies
 
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
+from diamond.compiler.program.certify import count_temporary_bytes
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import format_bytes
@@ -172,7 +173,11 @@ def count_compiled_bytes(program: Program) -> int:
                 "chips of a larger slice: make the size of each axis a power of two"
             ) from error
         raise
-    return max(int(m.argument_size_in_bytes + m.temp_size_in_bytes) for m in sizes)
+    platform = program.mesh.devices.flat[0].platform
+    return max(
+        int(m.argument_size_in_bytes) + count_temporary_bytes(m, platform)
+        for m in sizes
+    )
 
 
 def describe_fit(name: str, num_bytes: int, method: str) -> str:

@@ -168,7 +168,7 @@ def certify(
     return Certificate(
         programs=len(executables),
         rows=_make_rows(totals),
-        temporary_bytes=_find_max_temporary_bytes(executables),
+        temporary_bytes=_find_max_temporary_bytes(executables, platform),
         left_out=tuple(_describe_unreached(plan, reached)),
         chosen=_make_rows(max_counted) + _make_rows(max_uncounted, is_counted=False),
         replaced=_make_rows(max_replaced),
@@ -185,11 +185,22 @@ def _make_rows(
     )
 
 
-def _find_max_temporary_bytes(executables: Iterable[Compiled]) -> int | None:
-    analyses: list[Any] = [executable.memory_analysis() for executable in executables]
+def count_temporary_bytes(analysis: Any, platform: str) -> int:
+    """Returns a device's memory beyond the arguments, given a `memory_analysis()`."""
+    if platform != "tpu":
+        return int(analysis.temp_size_in_bytes)
+    # libtpu's `temp_size_in_bytes` can be far above what it allocates: it accepts
+    # programs that would not fit by that figure, and refuses them by their peak.
+    return max(0, int(analysis.peak_memory_in_bytes - analysis.argument_size_in_bytes))
+
+
+def _find_max_temporary_bytes(
+    executables: Iterable[Compiled], platform: str
+) -> int | None:
+    analyses = [executable.memory_analysis() for executable in executables]
     if any(analysis is None for analysis in analyses):
         return None
-    return max((int(a.temp_size_in_bytes) for a in analyses), default=None)
+    return max((count_temporary_bytes(a, platform) for a in analyses), default=None)
 
 
 def _read_step(

@@ -30,6 +30,7 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.program.executables import compile_traced
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
+from diamond.runtime.failures import is_out_of_memory
 from diamond.runtime.targets import describe_devices
 from tests.helpers import products
 from tests.helpers.schemes import examples_of, task_of, tiny_batch, wide_task_of
@@ -177,6 +178,37 @@ def compile_fault(device: str, fault: str) -> jax.stages.Compiled:
     sharding = NamedSharding(mesh, spec)
     x = jax.ShapeDtypeStruct((4 * 8 * SHARD,), jnp.float32, sharding=sharding)
     return compile_traced(jax.jit(step).trace(x), mesh)
+
+
+def count_padded_bytes(device: str, padding: int) -> int | None:
+    """Returns the memory of a loop's gradient beside an idle array, or None if refused.
+
+    Args:
+        device: A kind of TPU, whose compiler refuses what does not fit.
+        padding: Bytes of the idle array, in whole MiB.
+    """
+    block = jax.checkpoint(lambda x, w: (jnp.tanh(jnp.tanh(x @ w) @ w.T), None))
+    gradient = jax.grad(lambda w, x: jax.lax.scan(block, x, w)[0].sum())
+    step = jax.jit(lambda w, x, idle: (w - gradient(w, x), idle), donate_argnums=(0, 2))
+    sharding = jax.sharding.SingleDeviceSharding(describe_devices(device, 1)[0])
+    shapes = (32, 4096, 4096), (8192, 4096), (padding // 2**20, 2**18)
+    arrays = [jax.ShapeDtypeStruct(s, jnp.float32, sharding=sharding) for s in shapes]
+    try:
+        sizes = step.lower(*arrays).compile().memory_analysis()
+    except jax.errors.JaxRuntimeError as error:
+        if is_out_of_memory(error):
+            return None
+        raise
+    temporaries = certificates.count_temporary_bytes(sizes, "tpu")
+    return int(sizes.argument_size_in_bytes + temporaries)
+
+
+def fill_device(device: str) -> None:
+    """Prints the memory of a step padded to just below the device's, and above it."""
+    needed = count_padded_bytes(device, 2**30)
+    assert needed is not None
+    room = ACCELERATORS[device].memory - needed + 2**30
+    print(json.dumps([count_padded_bytes(device, room + n) for n in (-(2**28), 2**30)]))
 
 
 def certify_case(device: str, case: str) -> diamond.Certificate:

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from diamond.dsl.vocabulary.hardware import ACCELERATORS
 from tests.helpers import compilers
 
 PARTS = 12
@@ -46,3 +47,12 @@ def test_the_command_certifies_for_the_device_of_a_scheme(device: str) -> None:
     assert report["device"]["name"] == device
     assert report["device"]["fits"]
     assert report["certificate"]
+
+
+@pytest.mark.slow
+def test_a_tpu_s_memory_is_the_figure_by_which_its_compiler_refuses() -> None:
+    code = "from tests.helpers.compilers import fill_device; fill_device('v5e')"
+    output = compilers.run_with_compilers([sys.executable, "-c", code], "v5e")
+    below, above = json.loads(output)
+    assert 0 <= ACCELERATORS["v5e"].memory - below < 2**30
+    assert above is None
