@@ -1,7 +1,8 @@
 """Keeps Python's cyclic garbage collector out of tracing.
 
 Tracing a deep model creates millions of objects that all stay alive, and the collector
-would scan them, and every imported module, again and again.
+would scan them, and every imported module, again and again. The CLI uses this
+module before it loads JAX, so it imports only the standard library.
 """
 
 import contextlib

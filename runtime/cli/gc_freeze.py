@@ -11,6 +11,8 @@ import gc
 import sys
 from collections.abc import Iterator
 
+from diamond.compiler.collector import pause_collector
+
 
 @contextlib.contextmanager
 def freeze_imports() -> Iterator[None]:
@@ -20,13 +22,10 @@ def freeze_imports() -> Iterator[None]:
     the block should contain only imports. Blocks may be nested.
     """
     num_modules = len(sys.modules)
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        # If all imports were cached, freezing would only leak existing garbage.
-        if len(sys.modules) > num_modules:
-            gc.freeze()
-        if was_enabled:
-            gc.enable()
+    with pause_collector():
+        try:
+            yield
+        finally:
+            # If all imports were cached, freezing would only leak existing garbage.
+            if len(sys.modules) > num_modules:
+                gc.freeze()
