@@ -6,6 +6,7 @@ has to make the same deduction. It does so by analyzing the jaxpr of the optimiz
 update, which needs no annotation from the user.
 """
 
+import functools
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -69,12 +70,17 @@ def mark_frozen(
     # Block 0 represents the stack. `check_elementwise` rejects optimizers that treat
     # blocks differently.
     first_block = f"{BLOCKS}/0/" if is_stacked else f"{BLOCKS}/"
+
+    @functools.cache
+    def trace_zeros(shape: tuple[int, ...], dtype: Any) -> Any:
+        return jax.make_jaxpr(jnp.zeros_like)(jax.ShapeDtypeStruct(shape, dtype))
+
     marked_tensors = []
     for tensor in tensors:
         index = indices[re.sub(f"^{BLOCKS}/", first_block, tensor.path)]
         _, param = leaves[index]
         # An update counts as zero if it is the same expression as `jnp.zeros_like`.
-        zeros_jaxpr = jax.make_jaxpr(jnp.zeros_like)(param)
+        zeros_jaxpr = trace_zeros(param.shape, param.dtype)
         [zero] = analyzer.interpret(zeros_jaxpr, [inputs[index]])
         is_updated = updates[index].expr_id != zero.expr_id
         marked_tensors.append(

@@ -187,7 +187,10 @@ def _trace_shapes(
     params = _trace_init(task.init)
     tensors = _flatten_to_specs(params, task.dims)
     is_stacked = task.pipeline_parts is not None
-    if task.user_optimizer is not None:  # Built-in optimizers freeze nothing.
+    if task.mask_trained is not None:
+        pairs = zip(tensors, jax.tree.leaves(task.mask_trained(params)), strict=True)
+        tensors = tuple(replace(t, needs_gradient=m, is_updated=m) for t, m in pairs)
+    elif task.user_optimizer is not None:  # Built-in optimizers freeze nothing.
         # With adapters, the base weights are constants of the loss and do not
         # contribute to the clipping norm.
         clip = None if scheme.train.adapt else scheme.train.clip

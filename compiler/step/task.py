@@ -154,6 +154,8 @@ class Task(NamedTuple):
             `optimizer` is derived. None if the scheme names the optimizer.
         is_optimizer_named: Whether `user_optimizer` only freezes some parameters and
             leaves the rest to the optimizer named in the scheme.
+        mask_trained: Maps parameters to a tree that is False for the frozen ones. If
+            None, they are found by tracing `user_optimizer`.
         pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
             the axes that pool batch statistics. If set, the parameters of the model's
             blocks are stacked.
@@ -212,6 +214,7 @@ class Task(NamedTuple):
     variables: ModelVariables | None = None
     load_weights: Callable[[Params], Params] | None = None
     has_block_loop: bool = False
+    mask_trained: Callable[[Params], Any] | None = None
 
     @property
     def gathers_batch(self) -> bool:

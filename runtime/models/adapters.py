@@ -93,7 +93,7 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     return module
 
 
-def _mask_adapters(params: Any) -> Any:
+def mask_adapters(params: Any) -> Any:
     """Returns a tree like `params` that is True for the adapter factors."""
     key = jax.tree_util.DictKey(ADAPTER_KEY)
     return jax.tree.map_with_path(lambda path, _: key in path, params)
@@ -104,7 +104,7 @@ def restrict_to_adapters(
 ) -> optax.GradientTransformation:
     """Restricts an optimizer to the adapters. Other parameters get zero updates."""
     transforms = {True: optimizer, False: optax.set_to_zero()}
-    return optax.partition(transforms, _mask_adapters)
+    return optax.partition(transforms, mask_adapters)
 
 
 def merge_adapters(

@@ -9,6 +9,7 @@ other `nnx.Variable`s, such as batch statistics and RNG streams, which the modul
 updates itself (see `variables.py`).
 """
 
+import functools
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -90,14 +91,11 @@ def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
         # Return copies, because a training step donates the buffers of its parameters.
         return _make_functional(template, lambda key: _copy_state(template))
     factory = _with_positional_rngs(model)
-    # Avoid materializing the parameters here: they may not fit on one device.
-    template = _split_abstract(factory) or _split_module(factory(nnx.Rngs(0)))
+    template, init = _trace_factory(factory)
     module = _make_functional(
         template, lambda key: _split_module(factory(nnx.Rngs(key)))
     )
-    # Checks, planning and compilation all trace `init`. With jit they share one trace
-    # instead of each running the module's constructor.
-    return module._replace(init=jax.jit(module.init, inline=True))
+    return module._replace(init=init)
 
 
 def select_submodule(
@@ -261,32 +259,48 @@ def _copy_state(template: _SplitModule) -> _SplitModule:
     return template._replace(params=params, variables=variables)
 
 
-def _split_abstract(factory: ModuleFactory) -> _SplitModule | None:
-    """Splits a factory's module, with `ShapeDtypeStruct`s in place of parameters.
+def _trace_factory(
+    factory: ModuleFactory,
+) -> tuple[_SplitModule, Callable[[jax.Array], Params]]:
+    """Returns a factory's split module, and its `FunctionalModule.init`.
 
-    Returns None if the module holds plain arrays. Their concrete values are needed, and
-    NNX would treat them as static attributes during tracing.
+    The parameters are `ShapeDtypeStruct`s, since they may not fit on one device. A
+    module that holds plain arrays is built for real: their concrete values are needed,
+    and NNX would treat them as static attributes during tracing.
     """
     # The graph is passed out through this variable. If it were returned, JAX would
     # compare the module's static attributes, which need not support `==`.
     template: _SplitModule | None = None
 
-    def split() -> tuple[Any, Any, Any]:
+    # Checks, planning and compilation all trace `init`. With jit they share this trace
+    # instead of each running the module's constructor.
+    @functools.partial(jax.jit, inline=True)
+    def init(key: jax.Array) -> Params:
         nonlocal template
-        module = factory(nnx.Rngs(0))
+        module = factory(nnx.Rngs(key))
         nodes = [node for _, node in nnx.iter_graph(module)]
         traced = _split_module(module)
         if not any(isinstance(node, jax.Array | np.ndarray) for node in nodes):
-            template = traced
-        return traced.params, traced.variables, traced.constants
+            states = traced.params, traced.variables, traced.constants
+            params, variables, constants = jax.tree.map(_to_abstract, states)
+            template = traced._replace(
+                params=params, variables=variables, constants=constants
+            )
+        return _convert_to_dict(traced.params)
 
-    params, variables, constants = jax.eval_shape(split)
+    jax.eval_shape(init, jax.eval_shape(lambda: jax.random.key(0)))
     if template is None:
-        return None
-    if nnx.to_flat_state(variables):
-        # Variables need concrete values. Under jit, the parameters are dead code.
-        variables = jax.jit(lambda: _split_module(factory(nnx.Rngs(0))).variables)()
-    return template._replace(params=params, variables=variables, constants=constants)
+        return _split_module(factory(nnx.Rngs(0))), init
+    if not nnx.to_flat_state(template.variables):
+        return template, init
+    # Variables need concrete values. Under jit, the parameters are dead code.
+    variables = jax.jit(lambda: _split_module(factory(nnx.Rngs(0))).variables)()
+    return template._replace(variables=variables), init
+
+
+def _to_abstract(value: Any) -> jax.ShapeDtypeStruct:
+    aval = jax.typeof(value)
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
 
 
 def _make_functional(

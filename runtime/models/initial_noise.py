@@ -48,6 +48,8 @@ def sample_normal_by_keys(key: jax.Array, shapes: Sequence[Shape]) -> list[jax.A
 def _cut(
     vector: jax.Array, starts: Sequence[int], shapes: Sequence[Shape]
 ) -> list[jax.Array]:
+    # XLA would otherwise copy the sampler's polynomial into the kernel of each array.
+    vector = jax.lax.optimization_barrier(vector)
     pairs = zip(hide_constants(starts), shapes, strict=True)
     return [_slice(vector, start, math.prod(s)).reshape(s) for start, s in pairs]
 

@@ -19,6 +19,8 @@ _HAS_NAN = np.int32(1)
 _HAS_INF = np.int32(2)
 # An array with this many values is read on the host faster than its check compiles.
 MAX_VALUES_ON_HOST = 2**16
+# NumPy reads the arrays of these platforms in place, whatever their size.
+HOST_PLATFORMS = ("cpu",)
 
 
 class FiniteCheck:
@@ -63,21 +65,25 @@ def _compute_flags(leaves: list[Any]) -> NDArray[np.int32]:
             flags[i] = _flag_on_host(leaf)
         elif not jnp.issubdtype(leaf.dtype, jnp.inexact):
             continue
-        elif leaf.size > MAX_VALUES_ON_HOST and isinstance(
-            leaf.sharding, NamedSharding
-        ):
+        elif isinstance(leaf.sharding, NamedSharding) and not _is_read_on_host(leaf):
             # A program for each shape: one for all leaves takes long to compile.
             on_devices[i] = _build_flags_fn(leaf.sharding.mesh, leaf.sharding.spec)(
                 leaf
             )
         else:
-            flags[i] = _flag_on_host([shard.data for shard in leaf.addressable_shards])
+            for shard in leaf.addressable_shards:
+                flags[i] |= _flag_on_host(shard.data)
     # The programs have no collectives, and their shards are combined on the host.
     # Devices may still be running overlapped collectives and must not synchronize here.
     for i, per_device in on_devices.items():
         for shard in per_device.addressable_shards:
             flags[i] |= np.asarray(shard.data).item()
     return flags
+
+
+def _is_read_on_host(array: jax.Array) -> bool:
+    device: Any = next(iter(array.sharding.device_set))
+    return array.size <= MAX_VALUES_ON_HOST or device.platform in HOST_PLATFORMS
 
 
 @functools.cache
@@ -110,7 +116,7 @@ def _flag_on_device(array: jax.Array) -> jax.Array:
 def _flag_on_host(values: Any) -> np.int32:
     """Like `_flag_on_device`, in NumPy."""
     array = np.asarray(values)
-    if not jnp.issubdtype(array.dtype, jnp.inexact):
+    if not jnp.issubdtype(array.dtype, jnp.inexact) or np.isfinite(array).all():
         return np.int32(0)
     nan_flag = _HAS_NAN if np.isnan(array).any() else 0
     inf_flag = _HAS_INF if np.isinf(array).any() else 0

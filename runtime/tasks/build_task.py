@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.metrics import Perplexity
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
-from diamond.runtime.models.adapters import restrict_to_adapters
+from diamond.runtime.models.adapters import mask_adapters, restrict_to_adapters
 from diamond.runtime.models.factored_logits import FactoredLogits
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.mixture import apply_with_metrics, apply_with_penalty
@@ -114,6 +114,8 @@ def build_task(
     if train.precision == "fp64":
         task = task._replace(init=widen_init(task.init))
     task = add_model_variables(task, train, model, loss, make_shard, inputs)
+    if train.adapt is not None and is_optimizer_named:  # A user's may freeze more.
+        task = task._replace(mask_trained=mask_adapters)
     return task._replace(
         user_optimizer=optimizer, is_optimizer_named=is_optimizer_named
     )

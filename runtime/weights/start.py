@@ -202,8 +202,11 @@ def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
     def read(index: tuple[slice, ...] | None) -> NDArray[Any]:
         # Always a copy, since the file may change. CPU devices use it as it is.
         if str(index) not in shards:
-            values = tensor[index or ()]
-            shards[str(index)] = _allocate_aligned(np.shape(values), like.dtype)
+            values = np.asarray(tensor[index or ()])
+            if not values.flags.c_contiguous:
+                # bf16 converts far faster in the file's order than while transposing.
+                values = values.astype(like.dtype, order="K", copy=False)
+            shards[str(index)] = _allocate_aligned(values.shape, like.dtype)
             shards[str(index)][...] = values
         return shards[str(index)]
 

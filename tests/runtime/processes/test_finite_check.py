@@ -14,6 +14,7 @@ from diamond.runtime.processes.finite_check import FiniteCheck
 @pytest.fixture(autouse=True, params=[0, 1000], ids=["on_device", "on_host"])
 def both_paths(request, monkeypatch):
     monkeypatch.setattr(finite_check, "MAX_VALUES_ON_HOST", request.param)
+    monkeypatch.setattr(finite_check, "HOST_PLATFORMS", ())
 
 
 def state_with(name=None, place=0, value=np.nan):
@@ -57,3 +58,10 @@ def test_what_was_infinite_at_the_start_may_be_so_and_may_not_be_nan():
     assert check.find_non_finite(state_with()) is None
     assert check.find_non_finite(state_with("least", value=1.0)) is None
     assert check.find_non_finite(state_with("least", value=np.nan)) == "least"
+
+
+def test_arrays_on_cpus_are_checked_without_compiling(monkeypatch):
+    monkeypatch.undo()
+    monkeypatch.setattr(finite_check, "MAX_VALUES_ON_HOST", 0)
+    monkeypatch.delattr(finite_check, "_build_flags_fn")
+    assert FiniteCheck(state_with()).find_non_finite(state_with("cut", 15)) == "cut"

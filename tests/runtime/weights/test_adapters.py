@@ -9,6 +9,7 @@ import pytest
 from flax import nnx
 
 import diamond
+from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
 from diamond.runtime.weights.safetensors import read_tensors
@@ -51,6 +52,17 @@ def root(tmp_path_factory):
     diamond.run(scheme, root / "run", root)
     diamond.export(root / "run", root / WEIGHTS)
     return root
+
+
+@pytest.mark.parametrize("strategy", ["zero", "pipeline"])
+def test_the_mask_of_adapters_freezes_what_tracing_the_optimizer_finds(strategy):
+    scheme = make_scheme(STRATEGIES[strategy], pretrained=None, clip=1.0)
+    program = diamond.compile(scheme)
+    assert program.task.mask_trained is not None
+    unmasked = program.task._replace(mask_trained=None)
+    traced = plan_scheme(scheme, unmasked, program.executables.batch_shapes)
+    assert program.plan.tensors == traced.tensors
+    assert {tensor.is_frozen for tensor in traced.tensors} == {True, False}
 
 
 def train(scheme, root):
