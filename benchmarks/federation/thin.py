@@ -78,8 +78,8 @@ def _measure_stretch(study: Study, start: int, num_periods: int) -> Stretch:
 
 def _find_planned(report: dict) -> tuple[float, float]:
     """Returns the bytes that `explain` expects a site to send and receive in a step."""
-    num_bytes = report["wire_bytes_per_step"]["host"]
-    return num_bytes, num_bytes
+    num_bytes = report["served_bytes"]["per_step"]
+    return num_bytes["sent"], num_bytes["received"]
 
 
 def _report_time(pairs: list[tuple[Stretch, Stretch]]) -> bool:

@@ -77,6 +77,7 @@ def explain(
         from diamond.runtime.data.dataset import pass_warnings
         from diamond.runtime.data.open_scheme import open_present_sites
         from diamond.runtime.failures import wrap_value_errors
+        from diamond.runtime.federation.link_bytes import describe_link
         from diamond.runtime.training.session import open_session
 
     certify = certify or num_devices is not None
@@ -108,6 +109,8 @@ def explain(
             print_json(report)
             return
         click.echo(session.explain())
+        if link := describe_link(session.scheme, session.plan):
+            click.echo(f"\n{link}")
     if certificate:
         click.echo(f"\n{certificate}")
     if device:
@@ -124,12 +127,20 @@ def _build_json_report(
     from diamond.compiler.program.interruptions import serialize_interruptions
     from diamond.runtime.data.sites import SiteDataset
     from diamond.runtime.deprecated import add_old_plan_keys
+    from diamond.runtime.federation.link_bytes import estimate_link_bytes
 
     plan = add_flops(session.plan, session.task, session.data.example_shapes())
     report: dict[str, Any] = {
         "plan": add_old_plan_keys(plan_to_data(plan)),
         "wire_bytes_per_step": session.plan.wire_bytes(),
     }
+    if link := estimate_link_bytes(session.scheme, session.plan):
+        report["served_bytes"] = {
+            "per_step": link.step._asdict(),
+            "per_exchange": [
+                {"name": n, **x._asdict()} for n, x in link.exchanges.items()
+            ],
+        }
     if session.scheme.interruptions is not None:
         report["interruptions"] = serialize_interruptions(session.scheme)
     if isinstance(session.data, SiteDataset):

@@ -1,0 +1,159 @@
+"""Cuts a batch of collectives into pieces, which a coordinator can answer one by one.
+
+A site then downloads the first results while it still uploads, and a trip through the
+coordinator takes as long as its larger direction, not as both together. No site sends
+or receives a row that is meant for itself.
+
+Every collective treats each element of its operands alike. An operand is thus seen as a
+matrix, with a row per destination or a single row, and a piece is a range of columns.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from diamond.compiler.islands.collectives import Contribution, evaluate_collective
+from diamond.runtime.islands.messages import DTYPES, Array, Layouts
+
+PIECE = "piece"  # the kind of their messages, in both directions
+# A piece costs about 150 bytes of headers, and the first one is not overlapped.
+MIN_PIECE_BYTES, MAX_PIECES = 4096, 16
+
+_HAS_ROW_PER_TARGET = ("all-to-all", "reduce-scatter")
+_HAS_ROW_PER_SOURCE = ("all-to-all", "all-gather")
+
+
+class _Span(NamedTuple):
+    """Some columns of one collective."""
+
+    op: int
+    columns: slice
+
+
+class Pieces:
+    """The pieces of one batch. Sites and coordinator derive the same ones.
+
+    A site's *position* is its index within the group.
+
+    Args:
+        ops: The `(kind, is_max, pairs)` of each collective, as in a CONTRIBUTE message.
+        layouts: The type and shape of each operand.
+        group_size: Number of sites that take part.
+
+    Attributes:
+        sent: The layouts of each piece that a site sends. There is at least one.
+        received: The layouts of each piece that it gets in return.
+
+    Example:
+        >>> pieces = Pieces([("all-to-all", False, ())], [("uint8", (4, 2000))], 4)
+        >>> pieces.sent
+        [[('uint8', (3, 1366))], [('uint8', (3, 634))]]
+    """
+
+    def __init__(
+        self, ops: Sequence[Sequence[Any]], layouts: Layouts, group_size: int
+    ) -> None:
+        self._ops, self._layouts, self._size = ops, layouts, group_size
+        self._kinds = [op[0] for op in ops]
+        others = group_size - 1
+        rows_up = [
+            {"all-to-all": others, "reduce-scatter": group_size}.get(kind, 1)
+            for kind in self._kinds
+        ]
+        rows_down = [others if k in _HAS_ROW_PER_SOURCE else 1 for k in self._kinds]
+        self._widths = [
+            math.prod(shape[kind in _HAS_ROW_PER_TARGET :])
+            for kind, (_, shape) in zip(self._kinds, layouts, strict=True)
+        ]
+        column_bytes = [
+            DTYPES[dtype].itemsize * max(up, down, 1)
+            for (dtype, _), up, down in zip(layouts, rows_up, rows_down, strict=True)
+        ]
+        self._spans = _cut(self._widths, column_bytes)
+        self.sent, self.received = map(self._list_layouts, (rows_up, rows_down))
+
+    def split(self, operands: Sequence[Array], position: int) -> list[list[Array]]:
+        """Returns the arrays of each piece that a site sends."""
+        matrices = [self._to_matrix(op, x) for op, x in enumerate(operands)]
+        for op, kind in enumerate(self._kinds):
+            if kind == "all-to-all":
+                matrices[op] = np.delete(matrices[op], position, axis=0)
+        return [[matrices[op][:, cut] for op, cut in spans] for spans in self._spans]
+
+    def evaluate(
+        self, index: int, uploads: Sequence[Sequence[Array]]
+    ) -> list[list[Array]]:
+        """Maps piece `index` of every site to its reply, both by position."""
+        replies: list[list[Array]] = [[] for _ in uploads]
+        for i, (op, _) in enumerate(self._spans[index]):
+            kind, is_max, pairs = self._ops[op]
+            operands = [upload[i] for upload in uploads]
+            if kind == "all-to-all":  # The filler comes back to its site's own row.
+                operands = [np.insert(x, p, 0, axis=0) for p, x in enumerate(operands)]
+            elif kind != "reduce-scatter":
+                operands = [x[0] for x in operands]
+            contributions = [Contribution(kind, x, is_max, pairs) for x in operands]
+            for position, result in enumerate(evaluate_collective(contributions)):
+                if kind in _HAS_ROW_PER_SOURCE:
+                    replies[position].append(np.delete(result, position, axis=0))
+                else:
+                    replies[position].append(result[None])
+        return replies
+
+    def join(
+        self,
+        replies: Sequence[Sequence[Array]],
+        operands: Sequence[Array],
+        position: int,
+    ) -> list[Array]:
+        """Returns a site's results, given the replies to all its pieces."""
+        results = []
+        for kind, x, width in zip(self._kinds, operands, self._widths, strict=True):
+            rows = self._size if kind in _HAS_ROW_PER_SOURCE else 1
+            results.append(np.empty((rows, width), x.dtype))
+        others = np.arange(self._size) != position
+        for spans, arrays in zip(self._spans, replies, strict=True):
+            for (op, cut), array in zip(spans, arrays, strict=True):
+                is_stacked = self._kinds[op] in _HAS_ROW_PER_SOURCE
+                results[op][others if is_stacked else slice(None), cut] = array
+        for op, (kind, x) in enumerate(zip(self._kinds, operands, strict=True)):
+            if kind in _HAS_ROW_PER_SOURCE:
+                own = x[position] if kind == "all-to-all" else x
+                results[op][position] = own.reshape(-1)
+            shapes = {
+                "all-gather": (self._size, *x.shape),
+                "reduce-scatter": x.shape[1:],
+            }
+            results[op] = results[op].reshape(shapes.get(kind, x.shape))
+        return results
+
+    def _to_matrix(self, op: int, operand: Array) -> Array:
+        rows = self._size if self._kinds[op] in _HAS_ROW_PER_TARGET else 1
+        return operand.reshape(rows, self._widths[op])
+
+    def _list_layouts(self, rows: Sequence[int]) -> list[Layouts]:
+        return [
+            [(self._layouts[op][0], (rows[op], c.stop - c.start)) for op, c in spans]
+            for spans in self._spans
+        ]
+
+
+def _cut(widths: Sequence[int], column_bytes: Sequence[int]) -> list[list[_Span]]:
+    """Fills piece after piece, so that few arrays appear in more than one."""
+    total = sum(w * size for w, size in zip(widths, column_bytes, strict=True))
+    capacity = max(MIN_PIECE_BYTES, math.ceil(total / MAX_PIECES))
+    pieces: list[list[_Span]] = [[]]
+    room = capacity
+    for op, (width, size) in enumerate(zip(widths, column_bytes, strict=True)):
+        start = 0
+        while start < width:
+            if room <= 0:
+                pieces.append([])
+                room = capacity
+            stop = min(width, start + math.ceil(room / size))
+            pieces[-1].append(_Span(op, slice(start, stop)))
+            room -= (stop - start) * size
+            start = stop
+    return pieces
