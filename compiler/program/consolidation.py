@@ -43,7 +43,13 @@ class Consolidation:
         replicated = context.make_shardings(PartitionSpec())
         self._are_equal = jax.jit(self._compare_checksums, out_shardings=replicated)
 
-    def run(self, params: Params, variables: Variables, keeps_dims: bool) -> Params:
+    def run(
+        self,
+        params: Params,
+        variables: Variables,
+        keeps_dims: bool,
+        equal_axis: str | None = None,
+    ) -> Params:
         """Returns the averaged parameters and variables in one tree.
 
         Args:
@@ -51,7 +57,16 @@ class Consolidation:
             variables: Non-parameter state with the same dims, or None.
             keeps_dims: Whether frozen parameters may keep replica dims of size 1, for a
                 function from `accept_dims`. On an accelerator, dropping them copies.
+            equal_axis: A replica axis along which the replicas are known to be equal.
+                Each device then uses its own, and nothing is sent over that axis.
         """
+        axes = self._context.replica_dims.params
+        if equal_axis in axes:
+            dim = axes.index(equal_axis)
+            params, variables = jax.tree.map(
+                lambda x: view_one_replica(x, (*x.shape[:dim], 1, *x.shape[dim + 1 :])),
+                (params, variables),
+            )
         trained, frozen = self._context.frozen.split(params)
         trained, variables = self._average_trained((trained, variables))
         if not self._dims:

@@ -144,18 +144,23 @@ class Executables:
         )
 
     def consolidate(
-        self, state: StateArrays | State, *, keeps_dims: bool = False
+        self,
+        state: StateArrays | State,
+        *,
+        keeps_dims: bool = False,
+        equal_axis: str | None = None,
     ) -> Params:
         """Averages the replicas into one model, sharded like a single replica.
 
         Uses the running parameter average if `state` has one. Non-parameter variables
         such as batch statistics are merged into the returned tree. With `keeps_dims`,
-        nothing frozen is copied, but only `measure` accepts the result.
+        nothing frozen is copied, but only `measure` accepts the result. Nothing is sent
+        over an `equal_axis`, along which the caller knows the replicas to be equal.
         """
         params = state.params
         if isinstance(state, State) and state.average is not None:
             params = state.average
-        return self._consolidation.run(params, state.variables, keeps_dims)
+        return self._consolidation.run(params, state.variables, keeps_dims, equal_axis)
 
     def run(
         self, due: DueExchanges, arrays: StateArrays, batch: Batch

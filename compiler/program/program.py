@@ -212,16 +212,21 @@ class Program:
     def _average_replicas(self, state: State) -> Params:
         return self.executables.consolidate(self._place(state))
 
-    def local_params(self, state: State) -> Params:
+    def local_params(self, state: State, *, equal_axis: str | None = None) -> Params:
         """Returns the replica-averaged parameters and variables as NumPy arrays.
 
         The tree has the layout that `Task.measure` expects. Averaging is a collective
         operation, so every process must call this method.
 
+        Args:
+            state: Training state to read.
+            equal_axis: As in `evaluate_parts`.
+
         Raises:
             ValueError: If the local devices do not hold a complete replica.
         """
-        return jax.tree.map(_assemble_local_shards, self._average_replicas(state))
+        params = self.executables.consolidate(self._place(state), equal_axis=equal_axis)
+        return jax.tree.map(_assemble_local_shards, params)
 
     def model(self, state: State, member: int | None = None) -> Any:
         """Builds a model, such as an nnx module, from the replica-averaged parameters.
@@ -276,7 +281,12 @@ class Program:
         return self.evaluate_parts(state, data, ())[0]
 
     def evaluate_parts(
-        self, state: State, data: Any, parts: Sequence[Any]
+        self,
+        state: State,
+        data: Any,
+        parts: Sequence[Any],
+        *,
+        equal_axis: str | None = None,
     ) -> list[dict[str, float]]:
         """Like `evaluate`, but also reports metrics for subsets of the examples.
 
@@ -284,13 +294,17 @@ class Program:
             state: Training state to evaluate.
             data: Arrays in the structure of a batch, with any number of examples.
             parts: A non-empty array of example indices for each subset.
+            equal_axis: A mesh axis along which the replicas are known to be equal, so
+                that the model need not be sent over it.
 
         Returns:
             The overall metrics, followed by one dict per subset. Subsets include only
             the metrics that are means over examples.
         """
         arrays = self._flatten(data, "the batch")
-        params = self.executables.consolidate(self._place(state), keeps_dims=True)
+        params = self.executables.consolidate(
+            self._place(state), keeps_dims=True, equal_axis=equal_axis
+        )
         return evaluate_examples(self.task, self.executables, params, arrays, parts)
 
     @property

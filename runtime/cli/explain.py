@@ -148,6 +148,8 @@ def _build_json_report(
             None if index in session.data.absent_sites else site.to_json()
             for index, site in enumerate(session.data.counts)
         ]
+    if disclosures := session.list_disclosures():
+        report["leaves_a_site"] = disclosures
     if certificate:
         report["certificate"] = [row._asdict() for row in certificate.rows]
         report["certificate_left_out"] = list(certificate.left_out)

@@ -2,11 +2,18 @@
 
 from collections.abc import Sequence
 
-from diamond.dsl.diagnostics.wording import format_count, shorten
+from diamond.compiler.plan import Plan
+from diamond.dsl.diagnostics.wording import format_bytes, format_count, shorten
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.roles import find_site_axis
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.site_summaries import shares_class_counts
+from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.policy.evaluations import (
+    count_average_bytes,
+    count_averages,
+)
 
 MAX_LISTED_NAMES = 12
 
@@ -54,6 +61,31 @@ def describe_statistics(scheme: Scheme, data: Dataset) -> list[str]:
         lines.append(f"{subject}{_list_names(classes, 'class name')}")
     if shares_class_counts(scheme):
         lines.append("the number of training examples in each class")
+    return lines
+
+
+def describe_metrics(scheme: Scheme, data: Dataset, plan: Plan) -> list[str]:
+    """Returns a line for the losses and the evaluations that leave a site."""
+    lines = [
+        "the mean training loss since the last report, every few steps, and the first "
+        "step whose loss is not finite"
+    ]
+    axis = find_site_axis(scheme)
+    if axis is None or not count_held_out(data):
+        return lines
+    end, every = scheme.train.steps, scheme.train.evaluate or scheme.train.steps
+    evaluations = format_count(len(range(every, end, every)) + 1, "evaluation")
+    lines.append(
+        f"at {evaluations}, the sums of the metrics over its held-out examples"
+    )
+    if count := count_averages(scheme):
+        size = format_bytes(count_average_bytes(plan, axis.name))
+        lines.append(
+            f"at {count:,} of them, where the sites' models differ, its model without "
+            f"compression: {size} each"
+        )
+    else:
+        lines.append("nothing of the model for those, since the sites' models agree")
     return lines
 
 

@@ -6,15 +6,22 @@ this module, an "exchange" is a step that sends anything to other sites.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.program import MAX_STEPS_IN_FLIGHT
 from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.legality.finding import raise_findings
+from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.policy.evaluations import (
+    averages_after,
+    count_average_bytes,
+    count_averages,
+)
 from diamond.runtime.policy.ledger import Ledger
 from diamond.runtime.training.sent_bytes import make_byte_counter
 
@@ -28,6 +35,7 @@ class DailyLimit:
         max_bytes: Bytes that may leave the site within any 24 hours.
         bytes_at: Maps a zero-based step to the bytes that the site sends in it.
         total_steps: Length of the run.
+        final_bytes: What the last evaluation sends, which a finished run repeats.
 
     Example:
         >>> import tempfile
@@ -41,6 +49,7 @@ class DailyLimit:
     max_bytes: float
     bytes_at: Callable[[int], float]
     total_steps: int
+    final_bytes: float = 0
     _last_step: int | None = None
     _reserved_until: int = 0  # All earlier steps are recorded in the ledger.
     _next_check_step: int = 0  # No new reservation is needed before this step.
@@ -59,6 +68,8 @@ class DailyLimit:
         """
         if self._last_step is None:
             self._reserved_until = step
+            if step >= self.total_steps and self.final_bytes:
+                return Ledger(self.ledger).charge(self.final_bytes, self.max_bytes)
         elif step <= self._last_step:
             # The run rolled back and has since repeated one step. Repeated steps send
             # their bytes again, so they are charged again.
@@ -94,33 +105,41 @@ class DailyLimit:
 
 
 def enforce_policy(
-    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path
+    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path, *, evaluates: bool
 ) -> DailyLimit | None:
     """Checks a site's total quota before training, and returns its daily limit.
 
     Args:
-        scheme: The training configuration, which determines the inter-site mesh axis.
+        scheme: The training configuration, with epochs converted to steps.
         plan: The compiler's schedule of messages for `scheme`.
         policy: The site's restrictions.
         ledger: Path of the site's ledger.
+        evaluates: Whether there are held-out examples.
 
     Returns:
         The limit, or None if the policy has no daily quota or no axis connects sites.
 
     Raises:
+        LegalityError: If a duration that was given in epochs violates the policy.
         InvalidSchemeError: If the run would exceed the total quota.
     """
     axis = find_inter_site_axis(scheme)
     if axis is None:
         return None
+    # Labels would point into the policy, which may be in another file.
+    findings = check_policy(replace(scheme, policy=policy))
+    raise_findings(replace(finding, labels=()) for finding in findings)
     # `wire_bytes` is per device and per average step, and every device of a site sends.
     devices_per_site = plan.num_devices // axis.size
     sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
-    if policy.bytes is not None and sent_bytes > policy.bytes:
+    average_bytes = count_average_bytes(plan, axis.name) if evaluates else 0
+    evaluation_bytes = average_bytes * count_averages(scheme)
+    if policy.bytes is not None and sent_bytes + evaluation_bytes > policy.bytes:
+        share = f" ({format_bytes(evaluation_bytes)} for evaluations)"
         raise InvalidSchemeError(
-            f"{format_bytes(sent_bytes)} would leave this site in "
-            f"{plan.steps:,} steps, and its policy allows "
-            f"{format_bytes(policy.bytes)}: exchange less often, use a smaller "
+            f"{format_bytes(sent_bytes + evaluation_bytes)} would leave this site in "
+            f"{plan.steps:,} steps{share if evaluation_bytes else ''}, and its policy "
+            f"allows {format_bytes(policy.bytes)}: exchange less often, use a smaller "
             "codec, or train for fewer steps"
         )
     if policy.daily is None:
@@ -128,6 +147,8 @@ def enforce_policy(
     count_bytes = make_byte_counter(plan)
 
     def bytes_at(step: int) -> int:
-        return devices_per_site * count_bytes(step)[axis.name]
+        num_bytes = devices_per_site * count_bytes(step)[axis.name]
+        return num_bytes + average_bytes * averages_after(scheme, step + 1)
 
-    return DailyLimit(ledger, policy.daily, bytes_at, plan.steps)
+    final_bytes = average_bytes * averages_after(scheme, plan.steps)
+    return DailyLimit(ledger, policy.daily, bytes_at, plan.steps, final_bytes)

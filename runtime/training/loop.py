@@ -144,7 +144,13 @@ def train(
         # It is sent as pairs because JSON would turn integer keys into strings.
         evaluations = peers.run_on_first(lambda: list(log.evaluations.items()))
         loss_tracker = LossTracker(
-            log, progress, peers, batch_size, schedule.log_every, work
+            log,
+            progress,
+            peers,
+            batch_size,
+            schedule.log_every,
+            work,
+            schedule.min_loss_steps,
         )
         profiler = Profiler(
             run.profile if schedule.profiles else None,

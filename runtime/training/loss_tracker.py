@@ -32,6 +32,8 @@ class LossTracker:
         batch_size: Examples per step, for computing the throughput.
         log_every: Steps between automatic flushes.
         work: Gives the throughput in tokens and as a share of the devices' peak.
+        min_steps: Fewest steps whose mean may leave this process. Until there are so
+            many, the log has the mean of the other processes.
         stopwatch: Times the steps. Pause it to exclude other work from the throughput.
     """
 
@@ -41,9 +43,11 @@ class LossTracker:
     batch_size: int
     log_every: int
     work: ExampleWork
+    min_steps: int = 1
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
     # Unread outputs, keyed by step.
     _pending: dict[int, dict[str, Any]] = field(default_factory=dict)
+    _unreported: list[list[float]] = field(default_factory=list)  # [step][metric]
     _steps_since_lap: int = 0
     _examples_per_second: float = 0.0
 
@@ -79,16 +83,24 @@ class LossTracker:
             return
         steps = list(self._pending)
         aux_names = [name for name in self._pending[steps[0]] if name != "loss"]
-        local_means = [
-            [average_local_shards(self._pending[step][name]) for step in steps]
-            for name in ["loss", *aux_names]
-        ]
-        # Gather `[ranks, metrics, steps]` on the host: a device collective could
-        # deadlock with the collectives of the step in flight.
-        losses, *aux_values = np.mean(self.peers.all_gather(local_means), axis=0)
-        for step, value in zip(steps, losses, strict=True):
-            if not math.isfinite(value):
-                raise NonFiniteError(f"the loss of step {step} is not finite", step)
+        names = ["loss", *aux_names]
+        values = {
+            step: [average_local_shards(outputs[name]) for name in names]
+            for step, outputs in self._pending.items()
+        }
+        non_finite = [step for step in steps if not math.isfinite(values[step][0])]
+        # The loss of a single step would tell other sites too much of its few examples.
+        self._unreported += values.values()
+        local_means = None
+        if len(self._unreported) >= self.min_steps and not non_finite:
+            local_means = np.mean(self._unreported, axis=0).tolist()
+            self._unreported.clear()
+        # Gather on the host: a device collective could deadlock with the collectives of
+        # the step in flight.
+        reports = self.peers.all_gather([non_finite[:1], local_means])
+        if failed := [step for first, _ in reports for step in first]:
+            step = min(failed)
+            raise NonFiniteError(f"the loss of step {step} is not finite", step)
         self._pending.clear()
         # If no step has finished since the last lap, report the previous throughput.
         num_examples = (self._steps_since_lap - steps_in_flight) * self.batch_size
@@ -96,16 +108,17 @@ class LossTracker:
             self._examples_per_second = num_examples / self.stopwatch.lap()
             self._steps_since_lap = steps_in_flight
         step = steps[-1]
-        loss = float(np.mean(losses))
+        self.progress.advance(step)
+        if not (by_process := [means for _, means in reports if means]):
+            return
+        loss, *aux_values = np.mean(by_process, axis=0).tolist()
         rate = self._examples_per_second
         record = {"step": step, "loss": loss, **self.work.convert_rate(rate)}
-        for name, values in zip(aux_names, aux_values, strict=True):
-            record[name] = float(np.mean(values))
-        self.log.write(record)
-        self.progress.advance(step)
+        self.log.write(record | dict(zip(aux_names, aux_values, strict=True)))
         self.progress.report_metrics(loss, rate, self.work)
 
     def discard(self) -> None:
         """Drops the buffered steps without logging them, after a rollback."""
         self._pending.clear()
+        self._unreported.clear()
         self._steps_since_lap = 0

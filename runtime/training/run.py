@@ -5,7 +5,8 @@ A session holds a scheme (the user's training configuration) with its data and m
 the scheme distills an ensemble, a second run then trains the student.
 """
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,8 @@ import numpy as np
 from diamond.compiler.program.program import Program
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import Policy
+from diamond.dsl.vocabulary.policy import DEFAULT_ROWS
+from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.checkpoints import CheckpointReader, abstract_state
@@ -96,16 +99,19 @@ def run_session(
         # makes them certify it below.
         _ = session.program
     limits = []
-    if policies and session.engine == "mesh":
-        limits = [
-            enforce_policy(scheme, session.plan, policy, ledger)
-            for ledger, policy in policies.items()
-        ]
-        # The bytes are counted from the plan, so the program has to match it.
-        session.certify()
+    with fail_together(peers):
+        if policies and session.engine == "mesh":
+            evaluates = count_held_out(session.data) > 0
+            limits = [
+                enforce_policy(scheme, session.plan, policy, path, evaluates=evaluates)
+                for path, policy in policies.items()
+            ]
+            # The bytes are counted from the plan, so the program has to match it.
+            session.certify()
     schedule = replace(
         make_schedule(scheme.train),
         limits=[limit for limit in limits if limit],
+        min_loss_steps=_count_loss_steps(session, policies.values()),
         may_resize=may_resize,
         may_change=may_change,
         counts_epochs=session.counts_epochs,
@@ -167,6 +173,16 @@ def run_session(
             student = _train_student(session, engine, run, meta, progress, result.steps)
     program = engine if isinstance(engine, Program) else None
     return replace(result, student=student, program=program)
+
+
+def _count_loss_steps(session: Session, policies: Iterable[Policy]) -> int:
+    """Returns the fewest steps whose mean loss may leave this process."""
+    axis = find_inter_site_axis(session.scheme)
+    min_rows = max((policy.rows or DEFAULT_ROWS for policy in policies), default=1)
+    if axis is None or session.peers.num_processes == 1:
+        return 1
+    # The end of one epoch may have the same rows as the start of the next.
+    return math.ceil((2 * min_rows - 1) * axis.size / session.plan.batch)
 
 
 def _train_student(

@@ -35,6 +35,7 @@ class TrainingSchedule:
         may_change: Whether to resume from a checkpoint with different settings.
         counts_epochs: Whether `total_steps` stands for so many batches of examples.
         profiles: Whether to write JAX's trace of a few steps to the run directory.
+        min_loss_steps: Fewest steps whose mean loss a policy lets leave this process.
     """
 
     total_steps: int
@@ -50,6 +51,7 @@ class TrainingSchedule:
     may_change: bool = False
     counts_epochs: bool = False
     profiles: bool = False
+    min_loss_steps: int = 1
 
     def reserve_bytes(self, step: int) -> str | None:
         """Reserves quota to continue after `step`, or returns why the run must stop."""

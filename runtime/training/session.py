@@ -34,7 +34,7 @@ from diamond.compiler.program.overlap_plan import (
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Epochs, Policy, Quorum, Scheme, Table
-from diamond.dsl.vocabulary.roles import find_site_axis
+from diamond.dsl.vocabulary.roles import count_sites, find_site_axis
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import devices, targets
 from diamond.runtime.checkpoints.identity import describe_settings
@@ -54,6 +54,7 @@ from diamond.runtime.failures import (
     UncertifiedError,
     wrap_value_errors,
 )
+from diamond.runtime.policy import describe_metrics, describe_statistics
 from diamond.runtime.processes import ALONE, Peers, placement
 from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.processes.peers import (
@@ -141,7 +142,24 @@ class Session:
         data = self.data
         if axis is not None and isinstance(data, SiteDataset):
             sections.append(describe_sites(data.counts, axis.name, data.absent_sites))
+        if lines := self.list_disclosures():
+            title = "what leaves a site besides its exchanges"
+            sections.append("\n  ".join([title, *lines]))
         return "\n\n".join(sections)
+
+    def list_disclosures(self) -> list[str]:
+        """Lists what leaves a site besides its exchanges, if it has data of its own."""
+        scheme = self.scheme
+        has_own_data = isinstance(self.data, SiteDataset) or scheme.policy is not None
+        if count_sites(scheme) == 1 or not has_own_data:
+            return []
+        return [
+            "the scheme's settings, the versions of libraries and the name of the host",
+            *describe_statistics(scheme, self.data),
+            *describe_metrics(scheme, self.data, self.plan),
+            "in the run directory, at each checkpoint and at a stop, its parameters "
+            "and optimizer state",
+        ]
 
     @cached_property
     def program(self) -> Program:

@@ -16,6 +16,7 @@ import numpy as np
 
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
+from diamond.dsl.vocabulary.roles import find_site_axis, replicas_agree_after
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
@@ -55,21 +56,34 @@ def make_evaluate_fn(
         peers: The process group. All ranks must call the result together.
 
     Returns:
-        The function, or None to use the engine's ordinary evaluation. That is the case
-        without sites, and for a joint (e.g. contrastive) loss, which couples the
-        examples of a batch and so has no per-site value.
+        The function, or None to use the engine's ordinary evaluation. There are no
+        per-site metrics without sites, or for a joint (e.g. contrastive) loss, which
+        couples the examples of a batch.
 
     Raises:
         InvalidSchemeError: If the loss or a metric needs all examples in one process,
             but the sites' data is private.
     """
+
+    def evaluate_parts(
+        state: Any, examples: Batch, parts: Sequence[Integers]
+    ) -> list[Metrics]:
+        if isinstance(engine, ReferenceEngine) or peers.num_processes == 1:
+            return engine.evaluate_parts(state, examples, parts)
+        equal_axis = _find_equal_axis(engine, state)
+        return engine.evaluate_parts(state, examples, parts, equal_axis=equal_axis)
+
     if not isinstance(data, SiteDataset) or (task.is_joint and data.has_all_sites):
-        return None
+        if peers.num_processes == 1:
+            return None
+        return lambda state, examples: Evaluation(
+            evaluate_parts(state, examples, ())[0]
+        )
 
     def evaluate_centrally(state: Any, examples: Batch) -> Evaluation:
         site_rows = data.held_out_by_site()
         parts = {site: rows for site, rows in enumerate(site_rows) if len(rows)}
-        overall, *results = engine.evaluate_parts(state, examples, list(parts.values()))
+        overall, *results = evaluate_parts(state, examples, list(parts.values()))
         by_site = dict(zip(parts, results, strict=True))
         return Evaluation(overall, [by_site.get(i, {}) for i in range(len(site_rows))])
 
@@ -79,6 +93,14 @@ def make_evaluate_fn(
         check_sums_suffice(task)
     assert isinstance(engine, Program)
     return partial(_evaluate_federated, engine, data, jax.jit(task.measure), peers)
+
+
+def _find_equal_axis(program: Program, state: Any) -> str | None:
+    """Returns the axis of the sites if their models need not be averaged now."""
+    axis = find_site_axis(program.scheme)
+    if axis is None or not replicas_agree_after(program.scheme, int(state.step)):
+        return None
+    return axis.name
 
 
 def check_sums_suffice(task: Task) -> None:
@@ -130,7 +152,7 @@ def _evaluate_federated(
     examples: Batch,
 ) -> Evaluation:
     """Evaluates the local sites, then combines the metric sums of all processes."""
-    params = program.local_params(state)
+    params = program.local_params(state, equal_axis=_find_equal_axis(program, state))
     # A site's sums are empty if another process owns it.
     sums = [
         sum_metrics(measure, params, examples, rows, program.plan.batch).totals

@@ -79,3 +79,64 @@ def test_a_policy_is_checked_like_a_scheme(call, scheme, policy):
     code, _, err = call("check", scheme, "--policy", policy("mesh { a = 1 }"))
     assert "has no `policy` block" in err
     assert code == 2
+
+
+def test_evaluations_of_models_that_differ_are_counted(call, scheme, policy, tmp_path):
+    def run(text, name, *overrides):
+        options = ("--policy", policy(text), "--out", tmp_path / name)
+        return call("run", scheme, *options, *(f"--set={each}" for each in overrides))
+
+    # Each of a site's two devices sends 610 parameters in fp32, or 816 bytes in int8.
+    code, _, err = run("policy { bytes = 8 kB }", "a", "train.steps=13")
+    assert code == 1
+    assert "in 13 steps (4.77 KiB for evaluations)" in err
+    ledger = tmp_path / "site.diamond.sent"
+    for _ in range(2):  # The finished run evaluates again.
+        assert run("policy { daily = 1 MB }", "b", "train.steps=13")[0] == 0
+    *first, again = (size for _, size in json.loads(ledger.read_text()))
+    assert (sum(first), again) == (4 * 2 * 816 + 4880, 4880)
+
+
+def test_epochs_do_not_hide_a_last_step_between_exchanges(
+    call, scheme, policy, tmp_path
+):
+    options = ("--set", "train.steps=1 epochs", "--set", "data.batch=360")
+    options += ("--policy", policy("policy { every = 3 }"))
+    assert call("check", scheme, *options)[0] == 0
+    code, _, err = call("run", scheme, *options, "--out", tmp_path / "run")
+    assert code == 1
+    assert "after step 4 averages the sites' models" in err
+
+
+def test_explain_lists_losses_and_evaluations(call, scheme):
+    options = ("--set", "data.partition=even", "--set", "train.evaluate=4")
+    out = call("explain", scheme, *options)[1]
+    assert "the numbers of training and held-out examples" in out
+    assert "the mean training loss" in out
+    assert "at 3 evaluations, the sums of the metrics" in out
+    report = json.loads(call("explain", scheme, *options, "--format", "json")[1])
+    assert any("at 2 of them" in x and "4.77 KiB" in x for x in report["leaves_a_site"])
+
+
+def test_names_stay_at_the_site(call, policy, tmp_path):
+    for site in range(2):
+        rows = [f"Patient-{site}-{i},{i % 2}" for i in range(60)]
+        (tmp_path / f"{site}.csv").write_text("\n".join(["name,sick", *rows]))
+    study = tmp_path / "study.diamond"
+    text = """model mlp { width = 4; layers = 1 }
+        data table {
+          files = "{site}.csv"; categories = [name]; target = sick; partition = files
+          batch = 2
+        }
+        mesh { site = 2 }
+        replicas over site { }
+    """
+    for block, options in (
+        ("", ("--policy", policy("policy { }"))),
+        ("policy { }", ()),
+    ):
+        study.write_text(text + block)
+        code, _, err = call("run", study, *options, "--out", tmp_path / "run")
+        assert code == 3
+        assert "0.csv, line 2: this value of `name` and 59 others" in err
+        assert not (tmp_path / "run").exists()
