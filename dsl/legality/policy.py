@@ -132,6 +132,17 @@ def _check_segment(
             join_words(allowed_codecs.values()),
             setting="compression",
         )
+    rule = segment.consistency.term
+    needs_codec = bool(allowed_codecs) and NoCompression not in allowed_codecs
+    conflict = "compression" if needs_codec else _find_spacing_setting(policy)
+    if conflict and isinstance(rule, Local) and rule.state == "average":
+        yield _report_violation(
+            "`state = average` sends the optimizer's state without compression, and a "
+            "momentum reveals the latest steps",
+            (*segment.consistency.path, "state"),
+            "`keep` or `reset`",
+            conflict,
+        )
 
 
 def count_update_steps(segment: Segment) -> int:
