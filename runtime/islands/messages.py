@@ -84,6 +84,8 @@ def encode_message(message: Message) -> list[memoryview]:
         Message(header={'kind': 'push'}, arrays=[array([0, 1, 2])])
     """
     arrays = [np.asarray(array, order="C") for array in message.arrays]
+    # A dtype's name does not tell its byte order.
+    arrays = [a if a.dtype.isnative else a.astype(a.dtype.name) for a in arrays]
     layouts = [[array.dtype.name, array.shape] for array in arrays]
     header = json.dumps([message.header, layouts]).encode()
     length = len(header).to_bytes(_LENGTH_BYTES)

@@ -24,6 +24,7 @@ EXPECTED = (
     "needs Open MPI",
     "needs SLURM",
     "needs Linux",
+    "needs IPv6",
     "needs setpriv",
     "needs the Hugging Face hub",
     # `--within`

@@ -14,7 +14,8 @@ from diamond.runtime.federation.network.errors import (
 )
 from diamond.runtime.federation.network.rpc import grpc
 
-_NAME = "errors resolving|dns resolution|address lookup|getaddrinfo"
+_CERTIFICATE = "certificate_verify_failed|bad_signature|peer name|hostname verification"
+_NAME = "errors resolving|(dns|name) resolution|address lookup|getaddrinfo"
 _TIMEOUT = "timed out|timeout|deadline exceeded"
 _NO_ROUTE = "unreachable|no route"
 # A pattern in gRPC's text, and what it means. The first match counts.
@@ -93,7 +94,7 @@ def explain_failure(
         return UnreachableError(f"{coordinator} has too many callers; try again")
     if proxy:
         coordinator += f" through the proxy {proxy.address} (https_proxy)"
-    if re.search("certificate_verify_failed|peer name|hostname verif", details.lower()):
+    if re.search(_CERTIFICATE, details.lower()):
         return RefusedError(
             f"the certificate of {coordinator} does not match the invitation's "
             "fingerprint: another run or program answers there, or a proxy inspects "

@@ -1,0 +1,60 @@
+"""`diamondc invite` and `diamondc revoke`."""
+
+import sys
+import time
+
+import pytest
+
+from diamond.runtime.cli import invite
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.invitation import read_invitation
+
+
+def serve(run_dir, address="a.example:7000"):
+    return Authority.create(run_dir, name="study", num_sites=2, address=address)
+
+
+def test_the_invitation_alone_is_on_stdout(call, tmp_path):
+    serve(tmp_path)
+    code, out, err = call("invite", tmp_path, "--site", 1)
+    assert (code, len(out.split()), read_invitation(out).site) == (0, 1, 1)
+    assert "connects to a.example:7000" in err
+    _, out, _ = call("invite", tmp_path, "--site", 1, "--address", "[2001:db8::1]:443")
+    assert read_invitation(out).address == "[2001:db8::1]:443"
+
+
+def test_an_address_that_only_this_machine_reaches_is_pointed_out(call, tmp_path):
+    serve(tmp_path, "127.0.0.1:7000")
+    assert "only this machine" in call("invite", tmp_path, "--site", 0)[2]
+
+
+def test_invite_waits_for_serve_and_its_port(call, tmp_path, monkeypatch):
+    steps = [
+        lambda: serve(tmp_path / "run", "a.example:0"),
+        lambda: Authority.open(tmp_path / "run").record_port(7001),
+    ]
+    monkeypatch.setattr(time, "sleep", lambda _: steps.pop(0)())
+    _, out, _ = call("invite", tmp_path / "run", "--site", 0)
+    assert read_invitation(out).address == "a.example:7001"
+
+
+def test_revoke_says_whether_there_was_anything(call, tmp_path):
+    serve(tmp_path).invite(1)
+    assert call("revoke", tmp_path, "--site", 1) == (0, "revoked site 1\n", "")
+    assert "has no key or invitation" in call("revoke", tmp_path, "--site", 1)[1]
+
+
+@pytest.mark.parametrize("command", ["invite", "revoke"])
+def test_mistakes_are_named(call, tmp_path, monkeypatch, command):
+    def fail(*arguments):
+        code, out, err = call(command, *arguments)
+        assert (code, out) == (2, "")
+        return err
+
+    monkeypatch.setattr(invite, "WAIT_SECONDS", 0)
+    assert "start `diamondc serve` first" in fail(tmp_path / "none", "--site", 0)
+    assert not (tmp_path / "none").exists()
+    serve(tmp_path)
+    assert "this run has the sites 0 to 1" in fail(tmp_path, "--site", 2)
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    assert "pip install 'diamondc[sites]'" in fail(tmp_path, "--site", 0)

@@ -1,0 +1,44 @@
+"""Both ends of a connection as scripts, for hosts of a simulated network.
+
+`hub FOLDER ADDRESS` echoes every message. `site FOLDER INVITATION` reads lines of
+`COUNT BYTES`, has that many messages echoed in turn, and prints its `num_sent_bytes`.
+Both print why the connection has ended.
+"""
+
+import sys
+from pathlib import Path
+
+import numpy as np
+
+from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
+from diamond.runtime.federation.network.site import connect, enroll
+from diamond.runtime.islands.messages import Message
+from tests.helpers.hubs import allow, serving
+
+TIMEOUT = DEFAULT_HEARTBEAT_SECONDS
+
+
+def run_hub(folder, address):
+    with serving(folder, address, timeout=TIMEOUT) as run:
+        print(run.authority.invite(0), flush=True)
+        while isinstance((event := run.hub.receive(3600)).content, Message):
+            run.hub.send(event.connection, event.content)
+        print(event.content, flush=True)
+
+
+def run_site(folder, invitation):
+    with connect(enroll(invitation, folder), timeout=TIMEOUT, check=allow) as link:
+        print(link.num_sent_bytes, flush=True)
+        for line in sys.stdin:
+            count, size = map(int, line.split())
+            for _ in range(count):
+                link.send(Message({"kind": "echo"}, [np.ones(size, np.uint8)]))
+                assert link.receive().arrays[0].sum() == size
+            print(link.num_sent_bytes, flush=True)
+
+
+if __name__ == "__main__":
+    try:
+        {"hub": run_hub, "site": run_site}[sys.argv[1]](Path(sys.argv[2]), sys.argv[3])
+    except ConnectionError as error:
+        print(error, flush=True)
