@@ -99,6 +99,7 @@ class Hub:
         self._refusal_notes = limits.RateLimit(per_second=0.1, burst=10)
         # A call holds a thread, and a site has at most two: see `_admit`.
         max_calls = 2 * num_sites + SPARE_CALLS
+        max_sockets = 2 * num_sites + limits.SPARE_SOCKETS
         self._pool = ThreadPoolExecutor(max_calls, "hub")
         handlers = {
             rpc.ENROLL: grpc.stream_stream_rpc_method_handler(self._enroll),
@@ -111,6 +112,7 @@ class Hub:
                 *rpc.list_options(timeout),
                 ("grpc.so_reuseport", 0),  # or two coordinators would share a port
                 ("grpc.max_concurrent_streams", 1),
+                ("grpc.max_allowed_incoming_connections", max_sockets),
                 ("grpc.server_handshake_timeout_ms", 1000 * HANDSHAKE_SECONDS),
                 ("grpc.max_connection_idle_ms", 1000 * HANDSHAKE_SECONDS),
             ],

@@ -9,6 +9,9 @@ MAX_UNREAD_BYTES = 64 * 2**20  # The message that crosses this limit is still re
 MESSAGES_PER_SECOND = 1000  # Heartbeats count as well.
 # Beyond this a site is told to try again. All sites may enrol at once, though.
 ENROLMENTS_PER_SECOND = 2
+# Open sockets beyond two a site. More are closed at once, so that strangers cannot use
+# up the file descriptors that the run needs.
+SPARE_SOCKETS = 256
 
 
 class RateLimit:

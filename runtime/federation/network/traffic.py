@@ -6,7 +6,7 @@ and TCP timestamps. It leaves out packets that are sent again after a loss.
 
 import math
 
-HANDSHAKE_BYTES = 2700  # to open and close TCP, TLS and HTTP/2
+HANDSHAKE_BYTES = 3200  # to open and close TCP, TLS and HTTP/2
 _GRPC_PREFIX_BYTES = 5
 # What each layer adds to each piece, and the most that a piece holds.
 _HTTP2, _TLS, _TCP = (9, 16384), (22, 16284), (66, 1448)

@@ -1,16 +1,17 @@
 """Messages between a hub and its sites: order, limits, and every way to end."""
 
+import contextlib
 import gc
+import select
 import socket
 import threading
-import time
 
 import ml_dtypes
 import numpy as np
 import pytest
 
 from diamond.runtime.failures import PortInUseError, SetupError
-from diamond.runtime.federation.network import limits, stream
+from diamond.runtime.federation.network import hub, limits, stream
 from diamond.runtime.federation.network.site import (
     RefusedError,
     connect,
@@ -18,15 +19,9 @@ from diamond.runtime.federation.network.site import (
 )
 from diamond.runtime.islands.messages import Message, encode_message
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, forward, listening, serving
+from tests.helpers.transports import wait_until
 
 LARGE = np.arange(2**21, dtype=np.float32)  # twice what gRPC takes in one message
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def test_messages_keep_their_order_and_their_bits(tmp_path):
@@ -69,6 +64,20 @@ def test_a_hub_that_closes_first_delivers_what_is_queued(tmp_path):
         for _ in range(2):
             with pytest.raises(ConnectionError, match="has closed the connection"):
                 link.receive()
+
+
+def test_a_closing_hub_gives_up_on_a_site_that_beats_but_does_not_read(tmp_path):
+    with serving(tmp_path) as run:
+        link = connect(run.enroll(0), timeout=TIMEOUT, check=allow)
+        link.send(HELLO)
+        number = run.hear().connection
+        for _ in range(limits.MAX_UNREAD_MESSAGES + 1):
+            run.hub.send(number, HELLO)
+        end = run.hub._connections[number].stream
+        link._stream._hear_beat(0, 0.5)
+        end._timeout = 0.5
+    assert isinstance(end.ending, TimeoutError)
+    link._stream.end(EOFError())
 
 
 def test_a_dropped_site_hears_why_and_is_not_heard_again(tmp_path):
@@ -278,6 +287,20 @@ def test_the_hub_has_its_address_alone(tmp_path):
         serving(tmp_path, "192.0.2.1:7000"),
     ):
         pass
+
+
+def test_strangers_cannot_take_all_sockets(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "SPARE_SOCKETS", 2)
+    with serving(tmp_path, sites=1) as run:
+        identity = run.enroll(0)
+        with run.connected(identity) as (link, _), contextlib.ExitStack() as stack:
+            address = ("127.0.0.1", run.hub.port)
+            idle = [
+                stack.enter_context(socket.create_connection(address)) for _ in range(8)
+            ]
+            assert select.select(idle, [], [], hub.HANDSHAKE_SECONDS / 2)[0]
+            link.send(HELLO)
+            assert run.hear().content == Message(HELLO.header, [])
 
 
 def test_a_restarted_hub_knows_its_sites(tmp_path):
