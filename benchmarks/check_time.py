@@ -11,10 +11,13 @@ CHECK = ("-m", "diamond.runtime.cli", "check", "examples/two_sites.diamond")
 
 def measure() -> Ratio:
     """Compares `diamondc check examples/two_sites.diamond` with `python -c pass`."""
-    return compared(lambda: _cpu_seconds(*CHECK), lambda: _cpu_seconds("-c", "pass"))
+    return compared(
+        lambda: measure_cpu_seconds(*CHECK), lambda: measure_cpu_seconds("-c", "pass")
+    )
 
 
-def _cpu_seconds(*arguments: str) -> float:
+def measure_cpu_seconds(*arguments: str) -> float:
+    """Runs Python with the arguments, and returns its processor time."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run([sys.executable, *arguments], stdout=subprocess.DEVNULL, check=True)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
