@@ -60,6 +60,7 @@ class LazyGroup(click.Group):
         "export",
         "fmt",
         "invite",
+        "join",
         "launch",
         "new",
         "plot",
@@ -68,6 +69,7 @@ class LazyGroup(click.Group):
         "revoke",
         "run",
         "sample",
+        "serve",
         "status",
     )
     # Worker commands that `launch` starts. They are hidden from the help.

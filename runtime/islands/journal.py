@@ -108,6 +108,8 @@ class Journal:
                 self._begin(step, fields)
             case "running":
                 note("member {member} started on {host} (pid {pid})".format(**fields))
+            case "gone" if "site" in fields:
+                note("site {site} {reason}".format(**fields))
             case "gone":
                 note("member {member} {reason}; restarting".format(**fields))
             case "lost":

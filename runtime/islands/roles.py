@@ -16,6 +16,7 @@ import jax
 from diamond.compiler.islands.island import Island, uses_outermost_axis
 from diamond.compiler.islands.server import build_gradient_island
 from diamond.compiler.plan.plan import find_due_exchanges
+from diamond.runtime.data import Batch
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.islands.check import find_group_problem
 from diamond.runtime.islands.coordination import Coordinator, LogEventFn
@@ -91,14 +92,18 @@ def compile_member(
                 job, build_gradient_island(scheme, task, shapes, devices)
             ).run
         island = Island(scheme, task, session.plan, shapes, devices)
-        # Also prepare for the loss of one member. Smaller groups compile on demand.
-        groups = [island.full_group]
-        survivors = island.full_group[1:]
-        if survivors and not find_group_problem(scheme, len(survivors)):
-            groups.append(survivors)
-        island.warm_up(job.read_shard(0), groups)
+    warm_up_island(island, job.read_shard(0))
 
     def train(current_job: Job, link: Link) -> None:
         RoundMember(SharedDuties(current_job, island.program), island, link).run()
 
     return train
+
+
+def warm_up_island(island: Island, batch: Batch) -> None:
+    """Compiles for all members and for the loss of one. Other groups compile later."""
+    groups, survivors = [island.full_group], island.full_group[1:]
+    if survivors and not find_group_problem(island.program.scheme, len(survivors)):
+        groups.append(survivors)
+    with wrap_value_errors():
+        island.warm_up(batch, groups)

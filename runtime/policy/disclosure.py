@@ -18,12 +18,15 @@ from diamond.runtime.policy.evaluations import (
 MAX_LISTED_NAMES = 12
 
 
-def describe_statistics(scheme: Scheme, data: Dataset) -> list[str]:
+def describe_statistics(
+    scheme: Scheme, data: Dataset, *, has_digests: bool = True
+) -> list[str]:
     """Returns a line for each kind of statistic or name that leaves a site.
 
     Args:
         scheme: The scheme that the data was opened for.
         data: The site's data. If it has several sites, their names are listed together.
+        has_digests: Whether the sites compare their files, as the mesh engine does.
 
     Example:
         >>> from pathlib import Path
@@ -35,9 +38,12 @@ def describe_statistics(scheme: Scheme, data: Dataset) -> list[str]:
     """
     lines = [
         "the numbers of training and held-out examples, and the shape of an example",
-        "a digest of each file, and its name (under a policy, only one that the scheme "
-        "spells out)",
     ]
+    if has_digests:
+        lines.append(
+            "a digest of each file, and its name (under a policy, only one that the "
+            "scheme spells out)"
+        )
     config, preprocessing = scheme.data, data.fingerprint.preprocessing
     classes = preprocessing.get("classes")
     subject = ""

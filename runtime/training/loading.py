@@ -48,6 +48,7 @@ def load_data(
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
     with fail_together(peers):
         _check_enforceable(scheme, data, peers, policies)
+    is_opened_here = data is None
     # This may fail on a single host, e.g. on a missing file.
     with fail_together(peers), wrap_value_errors():
         if data is None:
@@ -55,7 +56,8 @@ def load_data(
             data = open_scheme_data(
                 scheme, root, peers.rank, peers.num_processes, note, gather, policies
             )
-    data = gather_site_metadata(data, peers.all_gather)
+    if is_opened_here:
+        data = gather_site_metadata(data, peers.all_gather)
     return flatten_dataset(data, scheme.train.precision, note)
 
 

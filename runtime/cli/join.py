@@ -1,0 +1,120 @@
+"""`diamondc join`: one site of a served run."""
+
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+
+import click
+
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.runtime.cli import options
+from diamond.runtime.cli.gc_freeze import freeze_imports
+from diamond.runtime.cli.output import print_note
+from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
+from diamond.runtime.cli.scheme import find_policy_violations, load_policy
+from diamond.runtime.failures import RunInterruptedError, SetupError
+from diamond.runtime.stop_signals import list_stop_signals
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc join INVITATION --policy policy.diamond",
+        "diamondc join INVITATION --policy policy.diamond --dry-run",
+    )
+)
+@click.argument("invitation")
+@options.policy
+@options.out
+@click.option(
+    "--yes",
+    "agrees",
+    is_flag=True,
+    help="Do not ask before the first statistic is sent. Only a terminal is asked.",
+)
+@click.option(
+    "--dry-run", is_flag=True, help="Show the scheme and what it would send, and exit."
+)
+@options.heartbeat
+@plugins
+@options.output_format
+def join(
+    invitation: str,
+    policy_file: str | None,
+    out: Path | None,
+    agrees: bool,
+    dry_run: bool,
+    heartbeat_timeout: int,
+    output_format: str,
+) -> None:
+    """Train as one site of a served run, on the data in this directory.
+
+    INVITATION comes from `diamondc invite`. The site opens no port and receives no
+    code, only the scheme. It shows what will leave it, and sends nothing that the
+    scheme does not call for or that --policy forbids. Its checkpoints stay here.
+
+    A broken connection is dialed again, and the same command resumes after a restart.
+    At the end, the run directory has the model for `predict` and `export`. Requires
+    `pip install 'diamondc[sites]'`.
+    """
+    from diamond.runtime.federation.network.extra import require_extra
+    from diamond.runtime.federation.network.invitation import read_invitation
+
+    require_extra()
+    name = read_invitation(invitation).name
+    policy = load_policy(policy_file)
+    with freeze_imports():
+        from diamond.runtime.cli.result import print_result
+        from diamond.runtime.federation.join import JoinOptions, join_study
+        from diamond.runtime.federation.protocol import digest_plugins
+        from diamond.runtime.progress_bar import open_progress
+
+    def ask_consent(text: str, has_agreed: bool) -> None:
+        if dry_run:
+            click.echo(text)
+            raise click.exceptions.Exit
+        if has_agreed:
+            return
+        click.echo(text, err=True)
+        if policy is None:
+            print_note("warning: without --policy, this site accepts any scheme")
+        asks = not agrees and sys.stdin is not None and sys.stdin.isatty()
+        if asks and not click.confirm("\ntake part?", err=True):
+            raise SetupError("declined; nothing about the data was sent")
+
+    def stop(number: int, frame: object) -> None:
+        raise RunInterruptedError("stopped; the same command joins again", number)
+
+    # The others go on without this site, so it has nothing to save.
+    for number in list_stop_signals():
+        signal.signal(number, stop)
+    join_options = JoinOptions(
+        root=Path(),
+        run_dir=out or Path("runs") / name,
+        load=partial(_load_served_scheme, policy=policy),
+        ask_consent=ask_consent,
+        policies={Path(f"{policy_file}.sent"): policy} if policy else {},
+        plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
+        timeout=heartbeat_timeout,
+    )
+    progress = open_progress(sys.stderr)
+    result, num_bytes = join_study(invitation, name, join_options, progress)
+    print_note(f"{format_bytes(num_bytes)} have left this site during the run")
+    print_result(name, result, {}, output_format)
+
+
+def _load_served_scheme(text: str, policy: Policy | None) -> Scheme:
+    """Returns the scheme, or raises `SchemeError` if it is invalid or not allowed."""
+    from diamond.dsl.diagnostics.source import Source
+    from diamond.dsl.load import load_source
+
+    # The text is shown on a terminal, which escape codes could rewrite.
+    if not text.replace("\n", "").isprintable():
+        raise SetupError("the coordinator's scheme has control characters")
+    source = Source("<the coordinator's scheme>", text)
+    scheme, _, source_map = load_source(source, ())
+    if violations := find_policy_violations(scheme, source_map, policy):
+        raise SchemeError(violations, source)
+    return scheme

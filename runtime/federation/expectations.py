@@ -1,0 +1,171 @@
+"""What a coordinator accepts from a site next, down to every type and shape.
+
+A site only ever answers, so each message to it determines the ones that may come back.
+They are checked by their headers, before any memory is taken for their arrays.
+"""
+
+import json
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from diamond.compiler.plan.plan import find_due_exchanges
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.protocol import is_count, is_finite
+from diamond.runtime.federation.study import Study
+from diamond.runtime.islands.messages import READY, Array, Layouts
+from diamond.runtime.islands.rounds.protocol import (
+    SHARE_STATE,
+    Instruction,
+    encode_contributions,
+)
+
+NOT_FINITE = "sent values that are not finite"
+MAX_SAVED_STEPS = 64
+
+
+class Expected(NamedTuple):
+    """One message. A field is given by its value, or by a test of it."""
+
+    kind: str
+    fields: Mapping[str, Any] = {}
+    layouts: Layouts = []  # noqa: RUF012
+
+
+def accept_any(value: Any) -> bool:
+    """The test of a field that is checked after its arrival."""
+    return True
+
+
+def _is_float(value: Any) -> bool:
+    return type(value) is float
+
+
+def _is_saved(value: Any) -> bool:
+    return (
+        type(value) is list
+        and len(value) <= MAX_SAVED_STEPS
+        and all(type(entry) is list and len(entry) == 2 for entry in value)
+    )
+
+
+def _is_sketch(value: Any) -> bool:
+    return type(value) is list and len(value) == 2 and all(map(is_finite, value))
+
+
+EXPECT_READY = Expected(
+    READY, {"saved": _is_saved, "digest": accept_any, "start": _is_sketch}
+)
+_EXPECT_FAIL = Expected(protocol.FAIL, {"cause": list(protocol.FAILURES).__contains__})
+
+
+class Expectations:
+    """The messages that one connection owes, in order. Safe to use from two threads."""
+
+    def __init__(self, *choices: Expected) -> None:
+        self._lock = threading.Lock()
+        self._queue: deque[Sequence[Expected]] = deque([choices])
+        self._at_any_time = {protocol.FAIL: _EXPECT_FAIL}
+
+    def __bool__(self) -> bool:
+        return bool(self._queue)
+
+    def expect(self, messages: Sequence[Expected]) -> None:
+        """Accepts these messages in order, in place of any that were expected."""
+        with self._lock:
+            self._queue = deque([message] for message in messages)
+
+    def expect_one_of(self, *choices: Expected) -> None:
+        """Accepts one of these messages, in place of any that were expected."""
+        with self._lock:
+            self._queue = deque([choices])
+
+    def allow(self, message: Expected) -> None:
+        """Accepts a message once, whatever else the site owes."""
+        with self._lock:
+            self._at_any_time[message.kind] = message
+
+    def check(self, header: Mapping[str, Any], layouts: Layouts) -> None:
+        """Consumes the next expectation, or raises `ValueError` with a phrase."""
+        kind = header["kind"]
+        with self._lock:
+            expected = self._at_any_time.pop(kind, None)
+            if expected is None and self._queue:
+                expected = {x.kind: x for x in self._queue.popleft()}.get(kind)
+        if expected is None:
+            raise ValueError(f"sent {shorten(ascii(kind))} out of turn")
+        if header.keys() != {"kind", *expected.fields}:
+            raise ValueError(f"sent `{kind}` with other fields than the plan has")
+        for name, wanted in expected.fields.items():
+            if not (
+                wanted(header[name]) if callable(wanted) else wanted == header[name]
+            ):
+                raise ValueError(f"sent `{kind}` with a wrong `{name}`")
+        if layouts != expected.layouts:
+            raise ValueError(f"sent `{kind}` with other arrays than the plan has")
+
+
+def check_finite(header: Mapping[str, Any], arrays: Sequence[Array]) -> None:
+    """Raises `ValueError` if a checked message has a NaN or an infinity."""
+    numbers = [header.get("loss", 0.0), *header.get("sums", {}).values()]
+    if not all(np.isfinite(x).all() for x in (np.array(numbers), *arrays)):
+        raise ValueError(NOT_FINITE)
+
+
+class RoundExpectations:
+    """Derives the messages of a round from its instruction, by tracing its step."""
+
+    def __init__(self, study: Study) -> None:
+        self._study = study
+        self._contributions: dict[Any, list[Expected]] = {}
+
+    def list_reports(self, instruction: Instruction) -> list[Expected]:
+        """Returns what a site sends before it trains."""
+        study, step = self._study, {"step": instruction.step}
+
+        def has_sums(sums: Any) -> bool:
+            has_names = type(sums) is dict and sorted(sums) in ([], study.sum_names)
+            return has_names and all(map(_is_float, sums.values()))
+
+        reports = []
+        if instruction.sends_state:
+            reports.append(Expected(SHARE_STATE, {}, study.common_layouts))
+        if instruction.saves:
+            reports.append(Expected("saved", step))
+        if instruction.evaluates:
+            fields: dict[str, Callable[[Any], bool]]
+            fields = {"count": is_count, "sums": has_sums}
+            reports.append(Expected(protocol.SUMS, step | fields))
+        return [*reports, Expected("end")] if instruction.ends_run else reports
+
+    def list_answers(
+        self, instruction: Instruction, step: int | None
+    ) -> list[Expected]:
+        """Returns a site's contributions to the zero-based `step`, and its "done"."""
+        contributions = []
+        if step is not None and self._study.has_exchange(step):
+            attempt = {"attempt": instruction.attempt}
+            contributions = [
+                expected._replace(fields={**expected.fields, **attempt})
+                for expected in self._trace(step, instruction.group)
+            ]
+        layouts = self._study.replica_layouts if instruction.sends_replica else []
+        return [*contributions, Expected("done", {"loss": _is_float}, layouts)]
+
+    def _trace(self, step: int, group: tuple[int, ...]) -> list[Expected]:
+        island = self._study.island
+        key = group, find_due_exchanges(island.get_group_plan(group), step)
+        if key not in self._contributions:
+            batches = island.trace_collectives(step, group)
+            self._contributions[key] = []
+            for batch in batches:
+                message = encode_contributions(batch, 0, batch is batches[-1])
+                fields = json.loads(json.dumps(message.header))  # Tuples become lists.
+                layouts = [(x.dtype.name, x.shape) for x in message.arrays]
+                expected = Expected(fields.pop("kind"), fields, layouts)
+                self._contributions[key].append(expected)
+        return self._contributions[key]

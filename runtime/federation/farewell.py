@@ -1,0 +1,71 @@
+"""The end of a run at a site: it may send the model, or fetch it. See `handover`."""
+
+from typing import Any
+
+from diamond.runtime.failures import RunError
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.guard import list_layouts, require
+from diamond.runtime.federation.meter import QuotaError
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.results import RESULT_KEYS, get_model_step, is_result
+from diamond.runtime.federation.study import Study
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.tasks.model_inputs import CALL
+
+_DECLINE = Message({"kind": protocol.DECLINE})
+
+
+def await_finish(link: Link, study: Study, models: ModelStore) -> Message:
+    """Returns the FINISH message after the last step, and sends the model if asked."""
+    message = link.receive()
+    if message.kind == protocol.SEND_MODEL:
+        step: Any = message.header.get("step")
+        # Only the exchanges have shaped this model, so it tells the coordinator nothing
+        # that it has not seen.
+        model = models.read_model(step) if protocol.is_count(step) else None
+        header = {"kind": protocol.MODEL, "inputs": _select_inputs(study)}
+        try:
+            link.send(Message(header, model) if model else _DECLINE)
+        except QuotaError:
+            link.send(_DECLINE)
+        message = link.receive()
+    require(message.kind == protocol.FINISH, "more after the last step")
+    return message
+
+
+def _select_inputs(study: Study) -> dict[str, Any]:
+    """Returns what `predict` needs beside the model, and all sites have in common."""
+    session = study.session
+    names = {*session.data.fingerprint.preprocessing, CALL} - {"reading"}
+    return {name: value for name, value in session.inputs.items() if name in names}
+
+
+def obtain_model(
+    link: Link, finish: Message, study: Study, models: ModelStore
+) -> dict[str, Any]:
+    """Fetches the model unless the site has it, and returns the run's result.
+
+    Raises:
+        RunError: If the coordinator has no model to give.
+    """
+    require(is_result(finish.header), "the end of the run with a malformed result")
+    result = {key: finish.header[key] for key in RESULT_KEYS}
+    step, history = get_model_step(result), finish.header.get("history")
+    if (
+        history
+        and [step, history] in models.list_histories()
+        and models.has_model(step)
+    ):
+        return result
+    link.send(Message({"kind": protocol.SEND_MODEL}))
+    answer = link.receive()
+    if answer.kind == protocol.DECLINE:
+        raise RunError(
+            "the run has ended without this site, and the coordinator lacks the "
+            "model: ask another site for its run directory"
+        )
+    is_model = list_layouts(answer) == study.replica_layouts
+    require(answer.kind == protocol.MODEL and is_model, "the use of a foreign model")
+    models.write_model(step, answer.arrays)
+    return result

@@ -1,0 +1,215 @@
+"""Holds every instruction of a coordinator against the scheme that a site accepted.
+
+The policy has approved the scheme, so whatever the scheme does not call for is refused:
+other examples, a shorter round, an extra evaluation, a replica or a state out of turn.
+"""
+
+from collections.abc import Sequence
+from dataclasses import fields
+from functools import cache
+from statistics import fmean
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.dsl.vocabulary import NoCompression, Policy, Quorum
+from diamond.dsl.vocabulary.members import find_outer_replicas
+from diamond.dsl.vocabulary.roles import replicas_agree_after
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.protocol import PolicyError, is_count
+from diamond.runtime.federation.study import Study
+from diamond.runtime.islands.check import find_group_problem
+from diamond.runtime.islands.messages import READY, Layouts, Message
+from diamond.runtime.islands.rounds.protocol import (
+    CONTRIBUTE,
+    Instruction,
+    decode_instruction,
+)
+from diamond.runtime.islands.transports.interface import Link
+
+
+class FinishedError(Exception):
+    """The run has ended while this site was late or waiting. Has the FINISH message."""
+
+
+def require(condition: object, request: str) -> None:
+    """Raises `PolicyError` about the coordinator's `request` unless `condition`."""
+    if not condition:
+        raise PolicyError(
+            f"the coordinator asked for {request}, which the scheme does not call for; "
+            "nothing was sent in reply"
+        )
+
+
+def list_layouts(message: Message) -> Layouts:
+    """Returns the types and shapes of a message's arrays."""
+    return [(array.dtype.name, array.shape) for array in message.arrays]
+
+
+class GuardedLink:
+    """A `Link` whose `receive` raises `PolicyError` in place of a wrong instruction.
+
+    Args:
+        link: The connection.
+        study: What the site has agreed to train.
+        site: Its index.
+        policies: Its policies, which `study` satisfies.
+
+    Attributes:
+        history: The name of the training that the latest instruction belongs to.
+    """
+
+    def __init__(
+        self, link: Link, study: Study, site: int, policies: Sequence[Policy]
+    ) -> None:
+        self._link, self._study, self._site = link, study, site
+        scheme = study.session.scheme
+        self._allows_replicas = all(
+            not policy.compression or NoCompression() in policy.compression
+            for policy in policies
+        )
+        self._has_quorum = isinstance(find_outer_replicas(scheme).redundancy, Quorum)
+        self._find_problem = cache(lambda size: find_group_problem(scheme, size))
+        self.history = ""
+        self._instruction = Instruction()
+        self._end: int | None = None  # steps taken after this round, if it has a state
+        self._awaited = "train"
+        self._results: Layouts = []
+        self._has_sent_replica = self._has_trained = False
+
+    def send(self, message: Message) -> None:
+        """Forwards a message, and notes which reply it calls for."""
+        if message.kind == READY:
+            self._awaited, self._end, self._has_sent_replica = "train", None, False
+        elif message.kind == CONTRIBUTE:
+            self._awaited, self._results = "results", self._list_results(message)
+        elif message.kind == "done":
+            self._awaited, self._has_sent_replica = "train", bool(message.arrays)
+            # The loss of a single step would stand on fewer examples than an exchange.
+            losses = message.header["losses"]
+            self._has_trained = bool(losses)
+            header = {"kind": "done", "loss": fmean(losses or [0.0])}
+            message = Message(header, message.arrays)
+        self._link.send(message)
+
+    def receive(self) -> Message:
+        """Returns the next message, or raises `FinishedError` or `PolicyError`."""
+        message = self._link.receive()
+        match message.kind, self._awaited:
+            case protocol.FINISH, _:
+                raise FinishedError(message)
+            case "rollback", _:
+                pass
+            case "train", "train" | "state":
+                self._check_round(message)
+            case "regroup", "results":
+                self._check_regroup(message)
+            case "results", "results":
+                require(
+                    list_layouts(message) == self._results, "a mean of other shapes"
+                )
+            case "state", "state":
+                is_whole = list_layouts(message) == self._study.common_layouts
+                # Another step would bring the next exchange forward.
+                is_current = is_whole and message.arrays[0] == self._instruction.clock
+                require(is_current, "the adoption of a foreign state")
+                self._awaited = "train"
+            case kind, _:
+                require(False, f"{shorten(ascii(kind))} out of turn")
+        return message
+
+    def _list_results(self, message: Message) -> Layouts:
+        size, results = len(self._instruction.group), []
+        kinds = (kind for kind, _, _ in message.header["ops"])
+        for kind, (dtype, shape) in zip(kinds, list_layouts(message), strict=True):
+            shapes = {"all-gather": (size, *shape), "reduce-scatter": shape[1:]}
+            results.append((dtype, shapes.get(kind, shape)))
+        return results
+
+    def _read(self, message: Message) -> Instruction:
+        """Decodes an instruction, and checks its types, rank and group."""
+        for field in fields(Instruction):
+            value = message.header.get(field.name, ...)
+            if isinstance(field.default, tuple):
+                is_valid = isinstance(value, list | tuple) and all(map(is_count, value))
+            elif isinstance(field.default, bool):
+                is_valid = isinstance(value, bool)
+            else:
+                is_valid = is_count(value) or value is field.default is None
+            require(is_valid, f"a round with a malformed `{field.name}`")
+        instruction = decode_instruction(message)
+        self.history = shorten(str(message.header.get("history")))
+        if not instruction.ends_run:
+            group, ranks = instruction.group, range(self._study.num_sites)
+            require(instruction.rank == self._site, "the work of another site")
+            is_group = list(group) == [rank for rank in ranks if rank in group]
+            require(
+                is_group and self._site in group and not self._find_problem(len(group)),
+                "an exchange with an impossible group",
+            )
+        return instruction
+
+    def _check_round(self, message: Message) -> None:
+        study, given = self._study, self._read(message)
+        step, has_state = (
+            given.clock,
+            self._end is not None and self._awaited != "state",
+        )
+        require(
+            # A run that is made longer resumes where it ended.
+            given.step == step and (study.is_round_end(step) or given.restores),
+            f"a round that begins between two exchanges, at step {step:,}",
+        )
+        if given.receives_state:
+            duties = given.sends_state, given.evaluates, given.saves, given.ends_run
+            require(
+                not any(duties) and not given.restores,
+                "a report on a state that it has supplied",
+            )
+        elif given.restores:
+            require(self._end is None, "a checkpoint without a rollback")
+        else:
+            require(has_state and step == self._end, f"a jump to step {step:,}")
+        end = study.find_round_end(step) if given.shard_ids else step
+        shard_ids = (s * study.num_sites + self._site for s in range(step, end))
+        require(
+            given.shard_ids == tuple(shard_ids),
+            "a round of another length, or on other examples",
+        )
+
+        # An empty round must not renew the right to a report on a changed state.
+        is_fresh = given.restores or self._has_trained
+        if given.evaluates:
+            require(study.is_evaluated(step), f"an evaluation at step {step:,}")
+        if given.sends_state:
+            is_common = replicas_agree_after(study.session.scheme, step)
+            require(
+                is_fresh and (is_common or self._allows_replicas),
+                "this site's uncompressed state",
+            )
+        if given.sends_replica:
+            require(
+                given.shard_ids and study.needs_mean(end) and self._allows_replicas,
+                "this site's uncompressed parameters",
+            )
+        if message.arrays:
+            is_mean = list_layouts(message) == study.replica_layouts
+            require(is_mean and self._has_sent_replica, "the use of a foreign model")
+        self._instruction, self._end = given, end
+        self._has_sent_replica = self._has_trained = False
+        self._awaited = "state" if given.receives_state else "train"
+
+    def _check_regroup(self, message: Message) -> None:
+        study, given = self._study, self._read(message)
+        assert self._end is not None
+        end = given.clock + 1
+        # A late site contributes to a later exchange.
+        is_later = self._has_quorum and self._end < end <= study.num_steps
+        require(
+            not given.ends_run
+            and (end == self._end or is_later)
+            and study.has_exchange(given.clock),
+            f"an exchange at step {end:,}",
+        )
+        if given.sends_replica:
+            is_due = study.needs_mean(end) and self._allows_replicas
+            require(is_due, "this site's uncompressed parameters")
+        self._instruction, self._end = given, end

@@ -1,0 +1,262 @@
+"""Entry point of `diamondc join`: one site of a served run.
+
+The site dials the coordinator, and again whenever the connection breaks. Its compiled
+steps outlive the connection. Every message passes, from the member outwards:
+
+    ProgressLink -> GuardedLink (instructions) -> MeteredLink (bytes) -> Connection
+"""
+
+import contextlib
+import hashlib
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.runtime.failures import SetupError, explain_out_of_memory
+from diamond.runtime.federation import farewell, protocol
+from diamond.runtime.federation.disclosure import describe_study
+from diamond.runtime.federation.guard import FinishedError, GuardedLink, require
+from diamond.runtime.federation.meter import Meter, MeteredLink, QuotaError
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.network.errors import clean_text
+from diamond.runtime.federation.network.site import Identity, connect, enroll
+from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
+from diamond.runtime.federation.results import decode_result
+from diamond.runtime.federation.site_duties import SiteDuties
+from diamond.runtime.federation.site_file import read_site_file
+from diamond.runtime.federation.site_progress import ProgressLink
+from diamond.runtime.federation.site_setup import Preview, SiteSetup
+from diamond.runtime.federation.study import Study, check_site_scheme, count_bytes
+from diamond.runtime.islands.messages import Layouts, Message
+from diamond.runtime.islands.roles import warm_up_island
+from diamond.runtime.islands.rounds.member import RoundMember
+from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.progress import Progress
+from diamond.runtime.run_layout import LEDGER_FILE, RunDirectory
+from diamond.runtime.training.metrics import MetricsLog
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.run_directory import open_run
+
+REDIAL_SECONDS = 2.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class JoinOptions:
+    """How a site takes part.
+
+    Attributes:
+        root: Directory of the site's data. No file outside it is opened.
+        run_dir: Directory for its key, checkpoints and logs.
+        load: Parses the coordinator's scheme and holds it against the site's policy.
+        ask_consent: Shows a text, and raises unless the site agrees. Its second
+            argument says whether the site has agreed to the same scheme before.
+        policies: The site's policies, by the path of their ledger.
+        plugins: Result of `digest_plugins`.
+        timeout: Seconds of silence after which the site dials again.
+    """
+
+    root: Path
+    run_dir: Path
+    load: Callable[[str], Scheme]
+    ask_consent: Callable[[str, bool], None]
+    policies: Mapping[Path, Policy] = field(default_factory=dict)
+    plugins: Mapping[str, str] = field(default_factory=dict)
+    timeout: float = 30.0
+
+
+def join_study(
+    invitation: str, name: str, options: JoinOptions, progress: Progress
+) -> tuple[TrainingResult, int]:
+    """Trains as a site until the run has ended and this site has the model.
+
+    Returns:
+        The result, and the bytes that have left the site during the whole run.
+
+    Raises:
+        SetupError: If the coordinator refuses the site, or asks for too much.
+        RunError: If the data is unusable, or a quota of bytes is used up.
+    """
+    with contextlib.ExitStack() as stack:
+        run = stack.enter_context(open_run(options.run_dir, name))
+        stack.callback(progress.stop)
+        site_file = read_site_file(run.path)
+        if run.list_saved_steps() and not site_file.run:
+            raise _make_foreign_run_error(run)
+        try:
+            identity = enroll(invitation, run.path)
+        except ConnectionError as error:
+            raise SetupError(str(error)) from error
+        site = _Site(identity, run, options, progress, stack)
+        result = site.attend_until_finished()
+        return decode_result(result, run), site.meter.num_bytes
+
+
+def _make_foreign_run_error(run: RunDirectory) -> SetupError:
+    return SetupError(
+        f"{run.path} has another run; choose another directory with --out"
+    )
+
+
+class _Site:
+    """What a site keeps from one connection to the next."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        run: RunDirectory,
+        options: JoinOptions,
+        progress: Progress,
+        stack: contextlib.ExitStack,
+    ) -> None:
+        self._identity, self._run, self._options = identity, run, options
+        self._progress, self._stack = progress, stack
+        self._file = read_site_file(run.path)
+        self.meter = Meter(self._file, run.path)
+        self.meter.policies = options.policies
+        if not self._file.bytes:  # No connection has counted the enrolment.
+            self.meter.reserve(HANDSHAKE_BYTES)
+        self._text = ""  # of the scheme
+        self._study: Study | None = None
+        self._max_bytes = 0  # in the arrays of a message from the coordinator
+
+    def attend_until_finished(self) -> dict[str, Any]:
+        """Returns the run's result, after as many connections as it takes."""
+        last_cause = ""
+        while True:
+            try:
+                return self._attend_once()
+            except ConnectionError as error:
+                self._progress.stop()
+                if self._file.result is not None:  # The coordinator has ended since.
+                    return self._file.result
+                if str(error) != last_cause:
+                    last_cause = str(error)
+                    self._progress.note(f"{error}; trying again until Ctrl-C")
+            time.sleep(REDIAL_SECONDS)
+
+    def _attend_once(self) -> dict[str, Any]:
+        timeout = self._options.timeout
+        connection = connect(self._identity, timeout=timeout, check=self._check_size)
+        link = MeteredLink(connection, self.meter)
+        try:
+            with connection:
+                try:
+                    return self._attend(link)
+                except ConnectionError:
+                    raise
+                except BaseException as error:
+                    cause = protocol.classify_failure(error)
+                    with contextlib.suppress(QuotaError):
+                        link.send(Message({"kind": protocol.FAIL, "cause": cause}))
+                    raise
+        finally:
+            self.meter.settle(link.num_bytes)
+
+    def _check_size(self, header: dict[str, Any], layouts: Layouts) -> None:
+        if count_bytes(layouts) > self._max_bytes:
+            raise ValueError("sent larger arrays than the plan has")
+
+    def _attend(self, link: Link) -> dict[str, Any]:
+        link.send(Message({"kind": protocol.HELLO, "version": protocol.read_version()}))
+        self._check_offer(link.receive())
+        study = self._study = self._study or self._prepare(link)
+        site, policies = self._identity.site, list(self.meter.policies.values())
+        guard = GuardedLink(link, study, site, policies)
+        self._duties.get_history = lambda: guard.history
+        watched = ProgressLink(guard, study, self._log, self._progress)
+        try:
+            with explain_out_of_memory(lambda: study.session.plan):
+                RoundMember(self._duties, study.island, watched).run()
+            finish = farewell.await_finish(link, study, self._models)
+        except FinishedError as finished:
+            [finish] = finished.args
+        self._progress.stop()
+        result = farewell.obtain_model(link, finish, study, self._models)
+        # `predict` and `export` choose the best checkpoint by these.
+        for step, metrics in result["evaluations"]:
+            self._log.write_evaluation(step, metrics)
+        self._file.result = result
+        self._file.write(self._run.path)
+        link.send(Message({"kind": protocol.BYE}))
+        link.receive()
+        return result
+
+    def _check_offer(self, offer: Message) -> None:
+        """Checks that the run, its plugins and its scheme are the expected ones."""
+        text, run, plugins = map(offer.header.get, ("text", "run", "plugins"))
+        require(offer.kind == protocol.SCHEME, "work before it had sent a scheme")
+        if not (
+            isinstance(text, str) and isinstance(run, str) and type(plugins) is dict
+        ):
+            raise SetupError("the coordinator has sent a malformed scheme")
+        if self._file.run not in ("", run):
+            raise _make_foreign_run_error(self._run)
+        own = self._options.plugins
+        for name in sorted(plugins.keys() | own.keys()):
+            if plugins.get(name) != own.get(name):
+                raise SetupError(_describe_plugin(clean_text(name), plugins, own))
+        if self._study is not None and text != self._text:
+            raise SetupError(
+                "the coordinator now serves another scheme; join again to see it"
+            )
+        if self._file.accepted != _digest(text):
+            self._file.result = None
+        self._text, self._file.run = text, run
+
+    def _prepare(self, link: Link) -> Study:
+        """Agrees on the study, and compiles it."""
+        options, site, note = self._options, self._identity.site, self._progress.note
+        scheme = options.load(self._text)
+        check_site_scheme(scheme)
+        require(site < scheme.mesh[0].size, f"a scheme that has no site {site}")
+        policies = dict(options.policies)
+        if scheme.policy is not None:
+            policies[self._run.path / LEDGER_FILE] = scheme.policy
+        self.meter.policies = policies
+        setup = SiteSetup(scheme, site, options.root, policies, note)
+
+        def ask_consent(preview: Preview) -> None:
+            if preview is not None:
+                setup.check_bytes(preview[1])
+            text = describe_study(scheme, site, self._identity.address, preview)
+            options.ask_consent(text, self._file.accepted == _digest(self._text))
+            self._file.accepted = _digest(self._text)
+            self._file.write(self._run.path)
+            note("waiting for the other sites to describe their data")
+
+        study = setup.open_study(link, ask_consent)
+        setup.check_bytes(study)
+        self._models = ModelStore(study, self._run, note)
+        self._models.recover()
+        self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)
+        saved_step = max(self._run.list_saved_steps(), default=0)
+        self._log = self._stack.enter_context(MetricsLog(self._run.metrics, saved_step))
+        self._duties = SiteDuties(study, site, self._models, self._progress)
+        with self._progress.show_activity("compiling"):
+            warm_up_island(study.island, self._duties.read_shard(0))
+        # The largest message gathers indices and values from every site.
+        shapes = study.session.data.example_shapes().values()
+        batch = [(x.dtype.name, x.shape) for x in shapes]
+        own_bytes = count_bytes([*study.common_layouts, *batch])
+        self._max_bytes = 4 * study.num_sites * own_bytes + 2**24
+        return study
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()
+
+
+def _describe_plugin(
+    name: str, theirs: Mapping[str, Any], own: Mapping[str, str]
+) -> str:
+    if name not in own:
+        return (
+            f"the scheme needs the plugin `{name}`, and no code is sent: get the file "
+            "from its author, read it, and pass it with --plugin"
+        )
+    if name not in theirs:
+        return f"the coordinator has no plugin `{name}`: omit it, or serve with it too"
+    return f"`{name}` differs from the coordinator's file: use the same one"

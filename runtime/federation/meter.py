@@ -1,0 +1,93 @@
+"""Counts every byte that leaves a site, and holds it against the site's policies.
+
+Bytes are recorded before they are sent, so a killed process can only overcount.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.failures import RunError
+from diamond.runtime.federation.network.site import Connection, estimate_sent_bytes
+from diamond.runtime.federation.site_file import SiteFile
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.policy import Ledger
+
+# Recording this share of the total in advance keeps the number of writes logarithmic.
+ADVANCE = 0.02
+
+
+class QuotaError(RunError):
+    """A message would exceed the bytes that a policy allows, and was not sent."""
+
+
+class Meter:
+    """A site's count of bytes, over all its connections.
+
+    Args:
+        site_file: Has the run's total.
+        run_dir: Where `site_file` is saved.
+
+    Attributes:
+        policies: The limits to keep, by the path of their ledger for `daily`.
+    """
+
+    def __init__(self, site_file: SiteFile, run_dir: Path) -> None:
+        self._file, self._run_dir = site_file, run_dir
+        self.policies: Mapping[Path, Policy] = {}
+        self.num_bytes = site_file.bytes
+
+    def reserve(self, total: int) -> None:
+        """Raises the run's total to `total`, or raises `QuotaError`."""
+        if total > self._file.bytes:
+            try:
+                self._record(total + int(ADVANCE * (total - 1)))
+            except QuotaError:
+                self._record(total)
+        self.num_bytes = max(self.num_bytes, total)
+
+    def settle(self, total: int) -> None:
+        """Records what has really been sent, once a connection is closed."""
+        self._file.bytes = self.num_bytes = max(self.num_bytes, total)
+        self._file.write(self._run_dir)
+
+    def _record(self, total: int) -> None:
+        for policy in self.policies.values():
+            if policy.bytes is not None and total > policy.bytes:
+                raise QuotaError(
+                    f"this site's policy allows {format_bytes(policy.bytes)} in a run, "
+                    f"and {format_bytes(self.num_bytes)} have been sent: raise `bytes` "
+                    "to go on"
+                )
+        num_new = total - self._file.bytes
+        for path, policy in self.policies.items():
+            if policy.daily is not None and (
+                refusal := Ledger(path).charge(num_new, policy.daily)
+            ):
+                raise QuotaError(refusal)
+        self._file.bytes = total
+        self._file.write(self._run_dir)
+
+
+class MeteredLink:
+    """A `Link` that sends nothing without the consent of a `Meter`."""
+
+    def __init__(self, connection: Connection, meter: Meter) -> None:
+        self._connection, self._meter = connection, meter
+        self._earlier_bytes = meter.num_bytes
+
+    @property
+    def num_bytes(self) -> int:
+        """The run's total as the connection has counted it, without queued messages."""
+        return self._earlier_bytes + self._connection.num_sent_bytes
+
+    def send(self, message: Message) -> None:
+        """Queues a message, or raises `QuotaError`."""
+        so_far = max(self._meter.num_bytes, self.num_bytes)
+        self._meter.reserve(so_far + estimate_sent_bytes(message))
+        self._connection.send(message)
+
+    def receive(self) -> Message:
+        """Blocks until the coordinator's next message arrives."""
+        return self._connection.receive()

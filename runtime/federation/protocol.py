@@ -1,0 +1,74 @@
+"""The messages between a site and its coordinator, around those of the rounds.
+
+    site sends      coordinator replies
+    HELLO           SCHEME: its text, and the digests of its plugins
+    SCAN            GATHERED, with every site's column statistics (only for tables)
+    SUMMARY         GATHERED, with every site's counts and shapes
+    READY           instructions, as in `islands/rounds/protocol.py`
+    "end"           SEND_MODEL to one site, which answers MODEL or DECLINE
+                    FINISH to all, with the result
+    SEND_MODEL      MODEL or DECLINE, for a site that lacks the result's checkpoint
+    BYE             BYE
+
+A site that connects again goes from HELLO to READY. FINISH may come at any time after
+READY, and a site may end with FAIL at any time.
+"""
+
+import hashlib
+import math
+from collections.abc import Sequence
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
+
+HELLO, SCHEME = "hello", "scheme"
+SCAN, SUMMARY, GATHERED = "scan", "summary", "gathered"
+SUMS = "sums"
+SEND_MODEL, MODEL, DECLINE = "send model", "model", "decline"
+FINISH, BYE, FAIL = "finish", "bye", "fail"
+
+
+class PolicyError(SetupError):
+    """The coordinator has asked for something that the site did not agree to."""
+
+
+# All that the coordinator learns of an error, whose text may quote a row.
+FAILURES: dict[str, tuple[type[BaseException], str]] = {
+    "data": (DataError, "could not read its data, or may not use it"),
+    "scheme": (InvalidSchemeError, "cannot train this scheme, or may not"),
+    "policy": (PolicyError, "was asked for more than its policy allows"),
+    "setup": (SetupError, "could not be set up"),
+    "stop": (KeyboardInterrupt, "was stopped"),
+    "other": (BaseException, "failed"),
+}
+
+
+def classify_failure(error: BaseException) -> str:
+    """Returns the first key of `FAILURES` that applies."""
+    return next(key for key, (cls, _) in FAILURES.items() if isinstance(error, cls))
+
+
+def read_version() -> str:
+    """Returns Diamond's version, which must be equal at all sites."""
+    return metadata.version("diamondc")
+
+
+def digest_plugins(plugin_files: Sequence[str]) -> dict[str, str]:
+    """Returns the SHA-256 of each plugin by file name."""
+    # A checkout on Windows changes the line ends, but not the code.
+    return {
+        path.name: hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
+        for path in map(Path, plugin_files)
+    }
+
+
+def is_count(value: Any, limit: int = 2**53) -> bool:
+    """Returns whether a JSON value is an integer from 0 to `limit`."""
+    return type(value) is int and 0 <= value <= limit
+
+
+def is_finite(value: Any) -> bool:
+    """Returns whether a JSON value is a finite number."""
+    return is_count(value) or (type(value) is float and math.isfinite(value))

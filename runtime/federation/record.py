@@ -1,0 +1,77 @@
+"""What a coordinator remembers across restarts, in `sites/record.json`.
+
+The checkpoints are at the sites. After a rollback, a site that was away may hold a
+step that the others have since trained again. Each start of training therefore has a
+random *history*, and a checkpoint counts only with the history that is recorded here.
+"""
+
+import json
+import secrets
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from diamond.runtime import files
+from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
+from diamond.runtime.untrusted_json import parse_json
+
+RECORD_FILE = "sites/record.json"
+MAX_BYTES = 2**28
+MAX_SAVED = 4096  # The best checkpoint may be far from the latest.
+
+
+@dataclass
+class Record:
+    """The state of a served run.
+
+    Attributes:
+        run: Random name, by which a site tells this run's checkpoints from others.
+        scheme: Text of the scheme that was last served.
+        gathered: The answers to SCAN and SUMMARY, with one value per site.
+        meta: Result of `describe_run`, once the run is planned.
+        saved: `[step, history]` of the latest checkpoints at the sites, oldest first.
+        result: The run's result as JSON, once `scheme` is trained to its end.
+        served: The sites that have the model of `result`.
+    """
+
+    run: str = field(default_factory=lambda: secrets.token_hex(8))
+    scheme: str = ""
+    gathered: dict[str, list[Any]] = field(default_factory=dict)
+    meta: dict[str, Any] = field(default_factory=dict)
+    saved: list[list[Any]] = field(default_factory=list)
+    result: dict[str, Any] | None = None
+    served: list[int] = field(default_factory=list)
+
+    def add_saved(self, step: int, history: str) -> None:
+        """Records a checkpoint, which replaces those of the same and later steps."""
+        earlier = [entry for entry in self.saved if entry[0] < step]
+        self.saved = [*earlier, [step, history]][-MAX_SAVED:]
+
+    def find_history(self, step: int) -> str | None:
+        """Returns the history of the checkpoint that counts for `step`, if any."""
+        return next((history for s, history in self.saved if s == step), None)
+
+    def write(self, run_dir: Path) -> None:
+        """Saves the record, or raises `SetupError`."""
+        path = run_dir / RECORD_FILE
+        with wrap_os_errors(f"{path} cannot be written"):
+            files.write_atomic(
+                path.parent, path.name, json.dumps(asdict(self)).encode()
+            )
+
+
+def read_record(run_dir: Path) -> Record:
+    """Returns a run's record, or a new one if it has none.
+
+    Raises:
+        SetupError: If the file is damaged.
+    """
+    try:
+        return Record(**parse_json(files.read_regular(run_dir, RECORD_FILE, MAX_BYTES)))
+    except FileNotFoundError:
+        return Record()
+    except (OSError, ValueError, TypeError) as error:
+        raise SetupError(
+            f"{run_dir / RECORD_FILE} cannot be read: {format_reason(error)}; restore "
+            "it from a backup, or start anew in another directory with --out"
+        ) from error

@@ -1,0 +1,274 @@
+"""Entry point of `diamondc serve`, the coordinator of sites that share no files.
+
+It has no data and no checkpoint but the final model. It learns the shapes from the
+sites, plans as they do, and leads them through rounds. See docs/federation.md.
+"""
+
+import contextlib
+import math
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.checkpoints import identity
+from diamond.runtime.failures import RunInterruptedError, SetupError
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.handover import Handover
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.reception import Reception
+from diamond.runtime.federation.record import Record, read_record
+from diamond.runtime.federation.results import (
+    decode_result,
+    encode_result,
+    get_model_step,
+)
+from diamond.runtime.federation.study import (
+    Study,
+    check_site_scheme,
+    plan_study,
+)
+from diamond.runtime.federation.summaries import make_stand_in
+from diamond.runtime.federation.transport import SiteTransport
+from diamond.runtime.islands.check import find_group_problem
+from diamond.runtime.islands.event_loop import POLL_SECONDS, run_event_loop
+from diamond.runtime.islands.journal import open_journal
+from diamond.runtime.islands.result import collect_result
+from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
+from diamond.runtime.islands.rounds.protocol import make_round_config
+from diamond.runtime.progress import Progress
+from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.stop_signals import record_stop_signals
+from diamond.runtime.tasks.metrics import list_metrics
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.evaluations import check_metrics
+from diamond.runtime.training.metrics import MetricsCallback
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.schedule import make_schedule
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServeOptions:
+    """How a scheme is served.
+
+    Attributes:
+        root: Directory of the scheme, for its pretrained weights.
+        run_dir: Directory for keys, logs and the final model.
+        listen: `HOST:PORT` to listen on.
+        min_sites: Sites with which training starts and goes on. By default, all have to
+            start it, and a majority goes on.
+        timeout: Seconds of silence after which a site is lost.
+        patience: Seconds after which a site that is alive but owes an answer is lost.
+        plugins: Result of `digest_plugins`.
+        log: Receives the numbers of each record in the metrics log.
+    """
+
+    root: Path
+    run_dir: Path
+    listen: str
+    min_sites: int | None = None
+    timeout: float = 30.0
+    patience: float = math.inf
+    plugins: Mapping[str, str] = field(default_factory=dict)
+    log: MetricsCallback | None = None
+
+
+def serve_sites(
+    scheme: Scheme, options: ServeOptions, progress: Progress
+) -> tuple[Study, TrainingResult]:
+    """Coordinates a run to its end, resuming it if the sites have checkpoints.
+
+    Raises:
+        InvalidSchemeError: If sites cannot train the scheme.
+        SetupError: If the directory has another run, or the port cannot be used.
+        RunInterruptedError: If a signal stopped the run before its last step.
+    """
+    check_site_scheme(scheme)
+    num_sites = scheme.mesh[0].size
+    min_sites = _choose_min_sites(scheme, options.min_sites)
+    num_to_start = options.min_sites or num_sites
+    with contextlib.ExitStack() as stack:
+        run = stack.enter_context(open_run(options.run_dir, scheme.name))
+        record, study = _open_record(scheme, run, options, progress)
+        authority = Authority.create(
+            run.path, name=scheme.name, num_sites=num_sites, address=options.listen
+        )
+        record.write(run.path)
+        reception = Reception(
+            scheme, record, run.path, options.plugins, num_to_start, progress.note
+        )
+        reception.hub = stack.enter_context(
+            Hub(
+                authority,
+                options.listen,
+                check=reception.check,
+                timeout=options.timeout,
+                note=progress.note,
+            )
+        )
+        signals = stack.enter_context(record_stop_signals())
+        progress.note(
+            f"listening on {options.listen} for {num_sites} sites; invite each with "
+            f"`diamondc invite {options.run_dir} --site N`"
+        )
+        while not record.gathered:
+            if signals:
+                raise RunInterruptedError("stopped before the first step", signals[0])
+            reception.receive(POLL_SECONDS)
+        study = study or _plan(scheme, record, options, progress)
+        handover = Handover(study, reception, run, lambda: bool(signals), progress.note)
+        if record.result is None:
+            transport = SiteTransport(
+                study,
+                reception,
+                record,
+                run.path,
+                num_to_start,
+                options.patience,
+                progress.note,
+            )
+            record.meta = _describe(study)
+            result = _train(
+                study, transport, record, run, min_sites, signals, options, progress
+            )
+            handover.fetch_model(get_model_step(result), transport.list_ended())
+            record.result, record.served = result, []
+            record.write(run.path)
+        handover.distribute(record, lambda: authority.list_admitted().values())
+    return study, decode_result(record.result, run)
+
+
+def _choose_min_sites(scheme: Scheme, wanted: int | None) -> int:
+    """Returns the fewest sites that train, of which every larger group is valid."""
+    num_sites = scheme.mesh[0].size
+    if wanted is not None and wanted > num_sites:
+        raise SetupError(f"--min-sites {wanted}, but the mesh has only {num_sites}")
+    config = make_round_config(scheme, wanted or num_sites // 2 + 1)
+    for size in reversed(range(config.min_group_size, num_sites)):
+        if problem := find_group_problem(scheme, size):
+            if wanted is None and config.quorum is None:
+                return size + 1
+            raise SetupError(
+                f"{size} of {num_sites} sites cannot exchange: {problem}; change the "
+                f"scheme, or raise --min-sites and any `quorum` to {size + 1}"
+            )
+    return config.min_members
+
+
+def _open_record(
+    scheme: Scheme, run: RunDirectory, options: ServeOptions, progress: Progress
+) -> tuple[Record, Study | None]:
+    """Returns the record for serving `scheme`, and its study once sites have come."""
+    record, text = read_record(run.path), emit_scheme(scheme)
+    if not record.scheme and run.list_saved_steps():
+        raise SetupError(
+            f"{run.path} has a run that was not served; choose another directory "
+            "with --out"
+        )
+    if text != record.scheme:
+        record.scheme, record.result = text, None
+        if not record.saved:
+            record.gathered = {}
+    if not record.gathered:
+        return record, None
+    way_out = "choose another directory with --out"
+    if len(record.gathered[protocol.SUMMARY]) != scheme.mesh[0].size:
+        raise SetupError(
+            f"{run.path} has a run with another number of sites; {way_out}"
+        )
+    study = _plan(scheme, record, options, progress)
+    if record.saved:
+        identity.check_identity(record.meta, _describe(study) | {"way_out": way_out})
+    return record, study
+
+
+def _plan(
+    scheme: Scheme, record: Record, options: ServeOptions, progress: Progress
+) -> Study:
+    data = make_stand_in(scheme, record.gathered[protocol.SUMMARY])
+    study = plan_study(scheme, options.root, data, progress.note, is_traced=True)
+    session = study.session
+    train = scheme.train
+    if criteria := [rule for rule in (train.keep, train.stop) if rule is not None]:
+        shapes = session.data.example_shapes()
+        check_metrics(criteria, list_metrics(session.task, shapes))
+    return study
+
+
+def _describe(study: Study) -> identity.Meta:
+    session = study.session
+    return identity.describe_run(session.scheme, "mesh", {}, session.user_parts)
+
+
+def _train(
+    study: Study,
+    transport: SiteTransport,
+    record: Record,
+    run: RunDirectory,
+    min_sites: int,
+    signals: Sequence[int],
+    options: ServeOptions,
+    progress: Progress,
+) -> dict[str, Any]:
+    """Leads the rounds to the end of the run, and returns its result as JSON."""
+    scheme = study.session.scheme
+    saved_steps = [step for step, _ in record.saved]
+
+    def should_stop() -> bool:
+        if len(signals) > 1 or (signals and not transport.is_training):
+            raise _make_interruption(record, signals[0])
+        return bool(signals)
+
+    with open_journal(
+        run,
+        scheme,
+        study.session.plan.batch,
+        progress,
+        resume_step=max(saved_steps, default=0),
+        callback=options.log,
+    ) as journal:
+
+        def log_event(event: str, **fields: Any) -> None:
+            if event == "gone":
+                fields["site"] = fields["member"] % study.num_sites
+            journal.log_event(event, **fields)
+
+        log_event("started", sites=study.num_sites, least=min_sites)
+        controller = RunController(
+            make_schedule(scheme.train), journal.metrics_log.evaluations, saved_steps
+        )
+        coordinator = RoundCoordinator(
+            replace(make_round_config(scheme, min_sites), has_sites=True),
+            scheme.train,
+            study.has_exchange,
+            transport.find_start,
+            log_event,
+            transport.find_holders,
+            controller,
+        )
+        run_event_loop(
+            coordinator,
+            transport,
+            study.num_sites,
+            log_event,
+            should_stop=should_stop,
+            max_restarts=sys.maxsize,
+        )
+        if signals and journal.saved_step < journal.num_steps:
+            raise _make_interruption(record, signals[0])
+        saved_steps = [step for step, _ in record.saved]
+        result, _ = collect_result(journal, run, scheme.train, saved_steps)
+        return encode_result(result, journal.metrics_log.evaluations)
+
+
+def _make_interruption(record: Record, signal_number: int) -> RunInterruptedError:
+    step = record.saved[-1][0] if record.saved else 0
+    return RunInterruptedError(
+        f"stopped; the sites wait, and the same command resumes from step {step:,}",
+        signal_number,
+    )

@@ -1,0 +1,131 @@
+"""A site's `Duties`: it saves on its own disk, and evaluates its own rows."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+import jax
+import numpy as np
+
+from diamond.compiler.step.state import State
+from diamond.dsl.vocabulary.roles import replicas_agree_after
+from diamond.runtime.checkpoints import leaves
+from diamond.runtime.data import Batch
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.guard import require
+from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.study import Study
+from diamond.runtime.islands.messages import READY, Array, Message
+from diamond.runtime.islands.rounds.protocol import Instruction
+from diamond.runtime.islands.rounds.state_transfer import (
+    import_replica,
+    replace_arrays,
+)
+from diamond.runtime.progress import Progress
+from diamond.runtime.training.metrics import format_metrics
+from diamond.runtime.training.site_metrics import average_sums, sum_metrics
+
+
+class SiteDuties:
+    """Data, checkpoints and evaluations of one site.
+
+    Args:
+        study: What is trained.
+        site: The site's index.
+        models: Its checkpoints.
+        progress: Receives notes for the user.
+
+    Attributes:
+        get_history: Returns the history of the latest instruction. Set by the caller.
+    """
+
+    get_history: Callable[[], str]
+
+    def __init__(
+        self, study: Study, site: int, models: ModelStore, progress: Progress
+    ) -> None:
+        self._study, self._site, self._models = study, site, models
+        self._program, self._progress = study.island.program, progress
+        self._measure = jax.jit(study.session.task.measure)
+
+    def announce(self) -> Message:
+        """Tells what the site would train, and from which checkpoints it can."""
+        header = {"digest": self._study.digest, "start": self._study.start_sketch}
+        return Message(
+            {"kind": READY, "saved": self._models.list_histories(), **header}
+        )
+
+    def read_shard(self, shard_id: int) -> Batch:
+        """Reads this site's rows of a batch."""
+        step, size = shard_id // self._study.num_sites, self._program.plan.batch
+        rows = slice(self._site * size, (self._site + 1) * size)
+        return self._study.session.data.batch_at(step, rows)
+
+    def restore(self, instruction: Instruction) -> State:
+        """Loads the site's own checkpoint."""
+        step = instruction.step
+        require(step in self._models.store.all_steps(), f"the state of step {step:,}")
+        self._progress.note(f"resuming from step {step:,}")
+        return self._models.restore(step)
+
+    def export_state(self, state: State) -> list[Array]:
+        """Returns what all sites have in common."""
+        arrays = leaves.to_arrays(state)
+        return [np.array(arrays[name]) for name in self._study.common_names]
+
+    def import_state(self, state: State, arrays: Sequence[Array]) -> State:
+        """Adopts what all sites have in common, and keeps its own optimizer."""
+        resumable = [step for step, history in self._models.list_histories() if history]
+        if state.step == 0 and resumable:
+            state = self._models.restore(resumable[-1])
+        common = dict(zip(self._study.common_names, arrays, strict=True))
+        state = replace_arrays(state, common)
+        plan, step = self._study.session.plan, int(state.step)
+        # The anchors of inner axes still describe the parameters that were replaced.
+        inner = frozenset(
+            exchange.name
+            for exchange in plan.exchanges
+            if exchange.agreement.axis != plan.axes[0].name
+            and exchange.subject == "parameters"
+            and exchange.agreement.start <= step < (exchange.agreement.stop or step + 1)
+        )
+        if not inner:
+            return state
+        started = self._program.executables.start_agreements(state.arrays, inner)
+        return State(state.step, *started, state.average)
+
+    def report(
+        self, state: State, instruction: Instruction, mean: Sequence[Array]
+    ) -> Iterator[Message]:
+        """Saves at the site, and yields the sums of an evaluation."""
+        step, scheme = instruction.step, self._study.session.scheme
+        model = state
+        if mean:
+            model = import_replica(state, mean, self._program.executables.frozen)
+        if instruction.saves:
+            # The site's own replica resumes exactly, but only the mean can be a result.
+            may_be_result = (
+                instruction.ends_run or scheme.train.keep or scheme.train.stop
+            )
+            saves_mean = bool(mean and may_be_result)
+            is_common = saves_mean or replicas_agree_after(scheme, step)
+            if not instruction.restores:
+                self._models.store.best_step = instruction.best_step
+                saved = model if saves_mean else state
+                self._models.save(saved, self.get_history(), is_common=is_common)
+            yield Message({"kind": "saved", "step": step})
+        if instruction.evaluates:
+            yield self._evaluate(model, step)
+
+    def _evaluate(self, state: State, step: int) -> Message:
+        data, program = self._study.session.data, self._program
+        examples = data.held_out()
+        rows = np.arange(len(next(iter(examples.values()))))
+        if isinstance(data, SiteDataset):
+            rows = data.held_out_by_site()[self._site]
+        params = program.local_params(state)
+        sums = sum_metrics(self._measure, params, examples, rows, program.plan.batch)
+        if metrics := average_sums(program.task, [sums]).overall:
+            summary = format_metrics(metrics)
+            self._progress.note(f"step {step:,}: held out at this site: {summary}")
+        header = {"step": step, "count": sums.num_examples, "sums": sums.totals}
+        return Message({"kind": protocol.SUMS, **header})

@@ -1,0 +1,61 @@
+"""Shows and logs a site's own training, as its messages pass."""
+
+import time
+from statistics import fmean
+
+from diamond.runtime.federation.study import Study
+from diamond.runtime.islands.journal import LOG_INTERVAL_STEPS
+from diamond.runtime.islands.messages import READY, Message
+from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.progress import Progress
+from diamond.runtime.training.metrics import MetricsLog
+
+
+class ProgressLink:
+    """A `Link` that reports the rounds of a checked link to `progress` and `log`."""
+
+    def __init__(
+        self, link: Link, study: Study, log: MetricsLog, progress: Progress
+    ) -> None:
+        self._link, self._study, self._log, self._progress = link, study, log, progress
+        self._step: int | None = None
+        self._losses: list[float] = []
+        self._window_start = time.monotonic()
+
+    def send(self, message: Message) -> None:
+        """Forwards a message."""
+        self._link.send(message)
+        if message.kind == READY:
+            self._step = None
+            self._progress.stop()
+            self._progress.note("ready; waiting for the next round")
+        elif message.kind == "done" and self._step is not None:
+            self._report(self._step, message.header["losses"])
+
+    def _report(self, start: int, losses: list[float]) -> None:
+        step = start + len(losses)
+        self._losses += losses
+        self._progress.advance(step)
+        is_last = step == self._study.num_steps
+        if len(self._losses) >= (1 if is_last else LOG_INTERVAL_STEPS):
+            now, loss = time.monotonic(), fmean(self._losses)
+            num_examples = len(self._losses) * self._study.island.program.plan.batch
+            rate = num_examples / (now - self._window_start)
+            self._progress.report_metrics(loss, rate)
+            record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
+            self._log.write(record)
+            self._losses, self._window_start = [], now
+
+    def receive(self) -> Message:
+        """Returns the next message."""
+        message = self._link.receive()
+        if message.kind == "train":
+            step = message.header["step"]
+            if self._step is None:
+                self._log.rewind(step)
+                self._progress.start(step, max(step, self._study.num_steps))
+                self._losses, self._window_start = [], time.monotonic()
+            self._step = step
+        elif message.kind == "rollback":
+            self._progress.note("the run goes back to its latest checkpoint")
+        return message

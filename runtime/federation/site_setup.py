@@ -1,0 +1,119 @@
+"""Opens a site's data for a served scheme, and agrees on statistics with the others."""
+
+import contextlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.vocabulary import Policy, Scheme, Table
+from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import GatherResults, LogFn, no_log
+from diamond.runtime.data.open_scheme import gather_locally, open_scheme_data
+from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
+from diamond.runtime.federation import protocol, summaries
+from diamond.runtime.federation.guard import require
+from diamond.runtime.federation.study import Study, plan_study
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.training.daily_limit import enforce_policy
+
+Preview = tuple[Dataset, Study] | None
+
+
+@dataclass(frozen=True)
+class SiteSetup:
+    """Prepares one site's study.
+
+    Attributes:
+        scheme: What the coordinator serves, which `policies` allow.
+        site: The site's index.
+        root: The directory of its data.
+        policies: Its policies, by the path of their ledger.
+        note: Receives messages for the user.
+    """
+
+    scheme: Scheme
+    site: int
+    root: Path
+    policies: Mapping[Path, Policy]
+    note: LogFn
+
+    @property
+    def _num_sites(self) -> int:
+        return self.scheme.mesh[0].size
+
+    def open_study(self, link: Link, ask_consent: Callable[[Preview], None]) -> Study:
+        """Returns the study. Nothing is sent unless `ask_consent` has returned.
+
+        Raises:
+            DataError: If the data is unusable, or a policy forbids its use.
+            InvalidSchemeError: If the model does not fit the data, or the run would
+                send more than a policy allows.
+        """
+        scheme = self.scheme
+        has_scan = isinstance(scheme.data, Table) and has_private_files(scheme)
+
+        def gather_scans(scan: Callable[[], Any]) -> list[Any]:
+            own = scan()
+            ask_consent(self._preview_table())
+            scans = self._gather(link, protocol.SCAN, own[self.site])
+            # A site that comes late has to scale its rows as the others do.
+            own[self.site] = None
+            return [scans] * self._num_sites
+
+        data = self._open_data(gather_scans if has_scan else gather_locally, self.note)
+        summary = summaries.summarize(scheme, data, self.site)
+        if not has_scan:
+            ask_consent((data, self._plan_alone(data)))
+        gathered = self._gather(link, protocol.SUMMARY, summary)
+        for value in gathered:
+            try:
+                summaries.check_summary(value, self._num_sites)
+            except ValueError:
+                require(False, "the use of malformed counts")
+        return self._plan(summaries.complete(scheme, data, gathered), self.note)
+
+    def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
+        policies = list(self.policies.values()) or [Policy()]
+        with wrap_value_errors():
+            return open_scheme_data(
+                self.scheme,
+                self.root,
+                self.site,
+                self._num_sites,
+                note,
+                gather,
+                policies,
+            )
+
+    def _preview_table(self) -> Preview:
+        # A site may have too few classes to make a model of its own.
+        with contextlib.suppress(DataError):
+            data = self._open_data(gather_locally, no_log)
+            with contextlib.suppress(InvalidSchemeError):
+                return data, self._plan_alone(data)
+        return None
+
+    def _plan_alone(self, data: Dataset) -> Study:
+        own = summaries.summarize(self.scheme, data, self.site)
+        data = summaries.complete(self.scheme, data, [own] * self._num_sites)
+        return self._plan(data, no_log)
+
+    def _plan(self, data: Dataset, note: LogFn) -> Study:
+        return plan_study(self.scheme, self.root, data, note, is_traced=False)
+
+    def check_bytes(self, study: Study) -> None:
+        """Raises `InvalidSchemeError` if the run would send more than is allowed."""
+        session = study.session
+        for ledger, policy in self.policies.items():
+            enforce_policy(session.scheme, session.plan, policy, ledger, evaluates=True)
+
+    def _gather(self, link: Link, kind: str, value: Any) -> list[Any]:
+        link.send(Message({"kind": kind, "value": value}))
+        answer = link.receive()
+        values: Any = answer.header.get("values")
+        is_complete = isinstance(values, list) and len(values) == self._num_sites
+        require(answer.kind == protocol.GATHERED and is_complete, "an early start")
+        return list(values)

@@ -1,0 +1,205 @@
+"""What the coordinator and every site derive from the scheme, each for itself.
+
+Since all derive the same, the coordinator knows the shape of every message before it
+arrives, and a site knows which instructions the scheme calls for.
+"""
+
+import hashlib
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path, PurePath
+
+import jax
+import numpy as np
+
+from diamond.compiler.islands.island import Island, uses_outermost_axis
+from diamond.compiler.plan.plan import find_due_exchanges
+from diamond.compiler.step.state import State
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary import Scheme, Table, members
+from diamond.dsl.vocabulary.roles import replicas_agree_after
+from diamond.runtime.checkpoints import leaves, resize
+from diamond.runtime.data.dataset import Dataset, LogFn
+from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.devices import prepare_devices
+from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
+from diamond.runtime.islands.messages import Layouts
+from diamond.runtime.islands.rounds.state_transfer import (
+    find_private_names,
+    select_replica,
+)
+from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.training.schedule import crosses_multiple
+from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.site_metrics import check_sums_suffice
+
+# Devices round the initial weights differently, in about the seventh digit.
+START_TOLERANCE = 1e-4
+
+
+def check_site_scheme(scheme: Scheme) -> None:
+    """Raises `InvalidSchemeError` unless sites can train a valid scheme in rounds."""
+    if problems := list(_find_problems(scheme)):
+        raise InvalidSchemeError("\n".join(problems))
+
+
+def _find_problems(scheme: Scheme) -> Iterator[str]:
+    axes = {block.axis for block in scheme.replicas}
+    if not scheme.mesh or scheme.mesh[0].name not in axes or scheme.mesh[0].size < 2:
+        yield (
+            "the outermost axis of the mesh must be that of two or more sites: write "
+            "`mesh { site = 2 }` and `replicas over site { ... }`"
+        )
+    elif members.needs_server(members.find_outer_replicas(scheme)):
+        yield (
+            "sites exchange in rounds, and not through a parameter server: use "
+            "`local`, with a `quorum` if some sites are slow"
+        )
+    if scheme.data is None:
+        yield "the scheme has no `data` block"
+    if isinstance(scheme.data, Table) and scheme.data.key is not None:
+        yield "a table with a `key` needs `diamondc run`: its parties cannot be sites"
+    pretrained = PurePath(scheme.train.pretrained or "")
+    if pretrained.is_absolute() or ".." in pretrained.parts:
+        yield "`train.pretrained` must be inside the directory of each site's data"
+    if scheme.train.non_finite != "stop":
+        yield "remove `train.non_finite`: a site whose values are not finite is dropped"
+
+
+def count_bytes(layouts: Layouts) -> int:
+    """Returns the total size of arrays."""
+    return sum(jax.numpy.dtype(t).itemsize * math.prod(shape) for t, shape in layouts)
+
+
+def plan_study(
+    scheme: Scheme, root: Path, data: Dataset, note: LogFn, *, is_traced: bool
+) -> "Study":
+    """Plans a scheme for opened data, on virtual devices if it is only traced."""
+    devices = prepare_devices(
+        math.prod(axis.size for axis in scheme.mesh[1:]),
+        precision=scheme.train.precision,
+        force_virtual=is_traced,
+    )
+    # A site has held its data against the policy while opening it.
+    scheme = replace(scheme, policy=None)
+    session = open_session(
+        scheme, root, engine=None, force_virtual=is_traced, user_data=data, note=note
+    )
+    return Study(session, devices)
+
+
+class Study:
+    """A session that is trained at sites, with the timetable of its rounds.
+
+    Attributes:
+        session: The scheme with its task and plan.
+        island: The steps of one site, which are compiled on first use.
+        num_sites: Size of the outermost mesh axis.
+        num_steps: Length of the run.
+    """
+
+    def __init__(self, session: Session, devices: list[jax.Device]) -> None:
+        self.session = session
+        scheme, task = session.scheme, session.task
+        self.num_sites, self.num_steps = scheme.mesh[0].size, scheme.train.steps
+        if count_held_out(session.data):
+            check_sums_suffice(task)
+        shapes = session.data.example_shapes()
+        with wrap_value_errors():
+            self.island = Island(scheme, task, session.plan, shapes, devices)
+
+    def has_exchange(self, step: int) -> bool:
+        """Returns whether the sites exchange in a zero-based step."""
+        plan = self.session.plan
+        return uses_outermost_axis(plan, find_due_exchanges(plan, step))
+
+    def find_round_end(self, start: int) -> int:
+        """Returns the number of steps taken after the round that begins at `start`."""
+        steps = range(start, self.num_steps)
+        return next((s + 1 for s in steps if self.has_exchange(s)), self.num_steps)
+
+    def is_round_end(self, step: int) -> bool:
+        """Returns whether one round ends and the next begins after `step` steps."""
+        is_inside = 0 < step < self.num_steps
+        return self.has_exchange(step - 1) if is_inside else step in (0, self.num_steps)
+
+    def is_evaluated(self, step: int) -> bool:
+        """Returns whether the round that ends after `step` steps is evaluated."""
+        ends = (s for s in reversed(range(step)) if self.is_round_end(s))
+        every = self.session.scheme.train.evaluate
+        return step >= self.num_steps or crosses_multiple(next(ends, 0), step, every)
+
+    def needs_mean(self, step: int) -> bool:
+        """Returns whether the sites send their replicas after `step` steps."""
+        scheme = self.session.scheme
+        return self.is_evaluated(step) and not replicas_agree_after(scheme, step)
+
+    def init(self) -> State:
+        """Returns the initial state of a site."""
+        return self.island.program.init(jax.random.key(self.session.scheme.train.seed))
+
+    @cached_property
+    def common_names(self) -> list[str]:
+        """The arrays that a returning site gets from another, the step first.
+
+        Where replicas agree, the exchanges alone determine them. What only one site's
+        data has shaped stays there: its optimizer, residuals and inner exchanges.
+        """
+        program = self.island.program
+        state, axis = program.abstract_state, program.plan.axes[0].name
+        own = resize.find_per_replica_names(state, axis)
+        common = (
+            "params/",
+            "variables/",
+            "average/",
+            f"rules/{axis}.",
+            f"mixers/{axis}.",
+        )
+        private = {name for name in own if not name.startswith(common)}
+        private |= find_private_names(state, axis)
+        frozen = program.executables.frozen
+        (params, _), (average, _) = map(frozen.split, (state.params, state.average))
+        trained = state._replace(params=params, average=average)
+        return [name for name in leaves.to_targets(trained) if name not in private]
+
+    @cached_property
+    def common_layouts(self) -> Layouts:
+        """The types and shapes of `common_names`."""
+        targets = leaves.to_targets(self.island.program.abstract_state)
+        return [(targets[n].dtype.name, targets[n].shape) for n in self.common_names]
+
+    @cached_property
+    def replica_layouts(self) -> Layouts:
+        """The types and shapes of a model, without its frozen weights."""
+        program = self.island.program
+        replica = select_replica(program.abstract_state, program.executables.frozen)
+        return [(leaf.dtype.name, leaf.shape) for leaf in replica]
+
+    @cached_property
+    def sum_names(self) -> list[str]:
+        """The values that an evaluation sums over a site's held-out examples."""
+        task, shapes = self.session.task, self.session.data.example_shapes()
+        return sorted(jax.eval_shape(task.measure, trace_model_state(task), shapes))
+
+    @cached_property
+    def digest(self) -> str:
+        """Identifies the scheme, with epochs as steps, and the shapes of its state."""
+        text = emit_scheme(self.session.scheme) + repr(self.common_layouts)
+        return hashlib.sha256(text.encode()).hexdigest()
+
+    @cached_property
+    def start_sketch(self) -> list[float]:
+        """Two numbers that tell initial weights apart: their norm and a projection."""
+        squares = projection = 0.0
+        for leaf in jax.tree.leaves(self.init().params):
+            values = np.asarray(leaf).reshape(-1)[: 2**16].astype(np.float64)
+            squares += float(values @ values)
+            projection += float(values @ np.cos(np.arange(len(values))))
+        return [math.sqrt(squares), projection]
+
+    def has_same_start(self, sketch: list[float]) -> bool:
+        """Returns whether another `start_sketch` is that of the same weights."""
+        limit = START_TOLERANCE * self.start_sketch[0]
+        return bool(np.abs(np.subtract(sketch, self.start_sketch)).max() <= limit)

@@ -1,0 +1,263 @@
+"""The `Transport` of a served run, whose members are the sites that connect.
+
+`RoundCoordinator` leads the rounds. On their way, this transport removes from its
+instructions what would make a site send more than it must, and adds up the sites'
+evaluations. A site that fails or sends nonsense is a lost member, and no more.
+"""
+
+import math
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from diamond.runtime.federation import protocol
+from diamond.runtime.federation.expectations import (
+    EXPECT_READY,
+    Expected,
+    RoundExpectations,
+)
+from diamond.runtime.federation.reception import Guest, Reception
+from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.study import Study
+from diamond.runtime.islands.messages import READY, Message
+from diamond.runtime.islands.rounds.protocol import (
+    Instruction,
+    decode_instruction,
+    encode_instruction,
+)
+from diamond.runtime.islands.transports.interface import Delivery, LossReason
+from diamond.runtime.training.site_metrics import Sums, average_sums
+
+SAVE_SECONDS = 60.0  # between checkpoints, if the scheme sets no interval
+
+
+@dataclass
+class _Member:
+    """A site that is ready, with the work that it was last given."""
+
+    guest: Guest
+    instruction: Instruction = field(default_factory=Instruction)
+    history: str = ""
+    answers: deque[Expected] = field(default_factory=deque)  # each awaits "results"
+    evaluates_at: int | None = None
+    has_ended: bool = False
+    asked_at: float = math.inf  # infinite while it waits for another site's state
+
+
+def admit(study: Study, reception: Reception, guest: Guest, ready: Message) -> bool:
+    """Accepts a READY message, or drops a site that would train another model."""
+    if ready.header["digest"] != study.digest:
+        reason = "derives another model or length from the scheme than the coordinator"
+    elif not study.has_same_start(ready.header["start"]):
+        reason = (
+            "starts from other weights than the coordinator; use the same pretrained "
+            "files and version of JAX"
+        )
+    else:
+        guest.saved = ready.header["saved"]
+        return True
+    reception.drop(guest, reason)
+    return False
+
+
+class SiteTransport:
+    """Carries the rounds of a study. A member's id modulo the sites is its site.
+
+    Args:
+        study: What is trained.
+        reception: Checks and delivers the sites' messages.
+        record: Says which checkpoints count, and receives new ones.
+        run_dir: Where `record` is saved.
+        num_to_start: Sites with which the run may take its first step.
+        patience: Seconds after which a site that owes an answer is dropped.
+        note: Receives messages for the user.
+    """
+
+    def __init__(
+        self,
+        study: Study,
+        reception: Reception,
+        record: Record,
+        run_dir: Path,
+        num_to_start: int,
+        patience: float,
+        note: Callable[[str], None],
+    ) -> None:
+        self._study, self._reception, self._note = study, reception, note
+        self._record, self._run_dir, self._num_to_start = record, run_dir, num_to_start
+        self._patience = patience
+        self._expectations = RoundExpectations(study)
+        self._members: dict[int, _Member] = {}
+        self._deliveries: deque[Delivery] = deque()
+        self._sums: dict[int, dict[int, Sums]] = {}  # by step, then by site
+        self._history = ""
+        self._step, self._is_timed, self._save_time = 0, False, self.now()
+
+    def start(self, member: int) -> None:
+        """Does nothing, since a site starts itself."""
+
+    def now(self) -> float:
+        """Returns the monotonic time in seconds."""
+        return time.monotonic()
+
+    def find_start(self) -> tuple[int, int]:
+        """Returns the newest recorded step that a site here has, or the newest."""
+        held = [m.guest.saved or [] for m in self._members.values()]
+        recorded = self._record.saved
+        entries = [entry for entry in recorded if any(entry in x for x in held)]
+        step = (entries or recorded or [[0]])[-1][0]
+        return step, step
+
+    def find_holders(self, ready: list[int], step: int) -> list[int]:
+        """Returns the members that can restore `step`, and begins a new history."""
+        self._history, self._save_time = secrets.token_hex(8), self.now()
+        self._step, self._is_timed = step, False
+        if step == 0:
+            return ready if len(ready) >= self._num_to_start else []
+        entry = [step, self._record.find_history(step)]
+        holders = [m for m in ready if entry in (self._members[m].guest.saved or [])]
+        if not holders:
+            self._note(f"waiting for a site that has the checkpoint of step {step:,}")
+        return holders
+
+    def send(self, member: int, message: Message) -> None:
+        """Queues a message, and accepts the answers that it calls for."""
+        if (site := self._members.get(member)) is None:
+            return
+        owed = site.guest.owed
+        if message.kind in ("train", "regroup"):
+            message = self._instruct(site, message)
+        elif message.kind == "results":
+            owed.expect([site.answers.popleft()])
+        elif message.kind == "rollback":
+            self._members[member] = _Member(site.guest)
+            owed.expect([EXPECT_READY])
+        awaits_state = message.kind == "train" and site.instruction.receives_state
+        self._members[member].asked_at = math.inf if awaits_state else self.now()
+        self._reception.send(site.guest, message)
+
+    def _instruct(self, site: _Member, message: Message) -> Message:
+        given = decode_instruction(message)
+        reports = []
+        if message.kind == "regroup":
+            end: int | None = given.clock + 1
+            instruction = self._revise(given, given.clock + 1)
+        else:
+            end = given.clock + len(given.shard_ids) if given.shard_ids else None
+            instruction = self._revise(given, end)
+            site.instruction, site.history = instruction, self._history
+            site.evaluates_at = instruction.step if instruction.evaluates else None
+            reports = self._expectations.list_reports(instruction)
+        site.answers.clear()
+        if not instruction.ends_run:
+            step = None if end is None else end - 1
+            site.answers.extend(self._expectations.list_answers(instruction, step))
+            reports.append(site.answers.popleft())
+        site.guest.owed.expect(reports)
+        header = encode_instruction(instruction, kind=message.kind).header
+        return Message(header | {"history": self._history}, message.arrays)
+
+    def _revise(self, given: Instruction, end: int | None) -> Instruction:
+        """Leaves only what the scheme calls for, in a round that ends at step `end`."""
+        study = self._study
+        if given.step != self._step:  # Decide once for all sites.
+            is_due = self.now() > self._save_time + SAVE_SECONDS
+            has_interval = study.session.scheme.train.checkpoint is not None
+            self._step, self._is_timed = given.step, is_due and not has_interval
+            if is_due:
+                self._save_time = self.now()
+        is_timed = self._is_timed and not given.receives_state
+        return replace(
+            given,
+            saves=(given.saves or is_timed) and given.step > 0,
+            evaluates=given.evaluates and study.is_evaluated(given.step),
+            sends_replica=end is not None and study.needs_mean(end),
+        )
+
+    def receive(self, timeout: float) -> Delivery | None:
+        """Returns the next message or loss, or None if there was none."""
+        if not self._deliveries and (event := self._reception.receive(timeout)):
+            guest, content = event
+            member = guest.connection * self._study.num_sites + guest.site
+            if isinstance(content, LossReason):
+                del self._members[member]
+                self._deliveries.append((member, content))
+            else:
+                self._translate(member, guest, content)
+            self._deliver_evaluations(member)
+            self._deliver_end(member)
+        self._drop_hung_sites()
+        return self._deliveries.popleft() if self._deliveries else None
+
+    def _drop_hung_sites(self) -> None:
+        # Heartbeats come from a thread of their own, and miss a hung device or disk.
+        for site in self._members.values():
+            if self.now() > site.asked_at + self._patience and site.guest.owed:
+                site.asked_at = math.inf
+                reason = f"has not answered for {self._patience:g} s (see --patience)"
+                self._reception.drop(site.guest, reason)
+
+    def _translate(self, member: int, guest: Guest, message: Message) -> None:
+        if message.kind == READY:
+            if admit(self._study, self._reception, guest, message):
+                if member not in self._members:
+                    self._note(f"site {guest.site} is ready")
+                self._members[member] = _Member(guest)
+                self._deliveries.append((member, Message({"kind": READY})))
+            return
+        site, header = self._members[member], message.header
+        match message.kind:
+            case "end":
+                site.has_ended = True
+                return
+            case protocol.SUMS:
+                site.evaluates_at = None
+                sums = Sums(header["sums"], header["count"] if header["sums"] else 0)
+                self._sums.setdefault(header["step"], {})[guest.site] = sums
+                return
+            case "saved":
+                if not self._record_checkpoint(site):
+                    return
+            case "done":
+                losses = [header["loss"]] * len(site.instruction.shard_ids)
+                message = Message({"kind": "done", "losses": losses}, message.arrays)
+        self._deliveries.append((member, message))
+
+    def _record_checkpoint(self, site: _Member) -> bool:
+        """Returns whether the launcher has to hear of a site's checkpoint."""
+        entry = [site.instruction.step, site.history]
+        if site.instruction.restores:  # It had this checkpoint already.
+            return True
+        is_new = all(step < entry[0] or h != entry[1] for step, h in self._record.saved)
+        if not is_new or site.history != self._history:
+            return False
+        self._record.add_saved(site.instruction.step, site.history)
+        self._record.write(self._run_dir)
+        return True
+
+    def _deliver_evaluations(self, member: int) -> None:
+        """Reports the evaluations of which no site owes its sums any longer."""
+        owed = {site.evaluates_at for site in self._members.values()}
+        for step in sorted(self._sums.keys() - owed):
+            sums = self._sums.pop(step)
+            by_site = [sums.get(s, Sums({}, 0)) for s in range(self._study.num_sites)]
+            overall, sites = average_sums(self._study.session.task, by_site)
+            header = {"kind": "measured", "step": step, "metrics": overall}
+            self._deliveries.append((member, Message(header | {"sites": sites})))
+
+    def _deliver_end(self, member: int) -> None:
+        ending = [site for site in self._members.values() if site.instruction.ends_run]
+        if ending and all(site.has_ended for site in ending):
+            self._deliveries.append((member, Message({"kind": "end"})))
+
+    @property
+    def is_training(self) -> bool:
+        """Whether a round is under way, as opposed to a wait for enough sites."""
+        return any(site.history for site in self._members.values())
+
+    def list_ended(self) -> list[Guest]:
+        """Returns the sites that have saved the last step."""
+        return [site.guest for site in self._members.values() if site.has_ended]
