@@ -7,6 +7,7 @@ crash.json      cause of the last worker crash
 events.jsonl    changes to the set of hosts, or all that a coordinator saw and decided
 metrics.jsonl   training losses and evaluations
 sent.json       bytes sent in the last 24 hours, if the run has a daily quota
+site.json       at a site of a served run, its consent and its count of bytes
 inputs.json     preprocessing and pretrained-model files, for inference and export
 checkpoints/    saved training states
 blocks/         checksums of the blocks read from large data files
