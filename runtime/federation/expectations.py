@@ -4,7 +4,6 @@ A site only ever answers, so each message to it determines the ones that may com
 They are checked by their headers, before any memory is taken for their arrays.
 """
 
-import json
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -15,14 +14,11 @@ import numpy as np
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import is_count, is_finite
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Array, Layouts
-from diamond.runtime.islands.rounds.protocol import (
-    SHARE_STATE,
-    Instruction,
-    encode_contributions,
-)
+from diamond.runtime.islands.rounds.protocol import SHARE_STATE, Instruction
 
 NOT_FINITE = "sent values that are not finite"
 MAX_SAVED_STEPS = 64
@@ -121,7 +117,7 @@ class RoundExpectations:
 
     def __init__(self, study: Study) -> None:
         self._study = study
-        self._contributions: dict[Any, list[Expected]] = {}
+        self._batches: dict[Any, list[Pieces]] = {}
 
     def list_reports(self, instruction: Instruction) -> list[Expected]:
         """Returns what a site sends before it trains."""
@@ -142,30 +138,24 @@ class RoundExpectations:
             reports.append(Expected(protocol.SUMS, step | fields))
         return [*reports, Expected("end")] if instruction.ends_run else reports
 
-    def list_answers(
-        self, instruction: Instruction, step: int | None
-    ) -> list[Expected]:
-        """Returns a site's contributions to the zero-based `step`, and its "done"."""
-        contributions = []
-        if step is not None and self._study.has_exchange(step):
-            attempt = {"attempt": instruction.attempt}
-            contributions = [
-                expected._replace(fields={**expected.fields, **attempt})
-                for expected in self._trace(step, instruction.group)
-            ]
+    def expect_done(self, instruction: Instruction) -> Expected:
+        """Returns the message with which a site ends its round."""
         layouts = self._study.replica_layouts if instruction.sends_replica else []
-        return [*contributions, Expected("done", {"loss": _is_float}, layouts)]
+        return Expected("done", {"loss": _is_float}, layouts)
 
-    def _trace(self, step: int, group: tuple[int, ...]) -> list[Expected]:
+    def list_batches(self, step: int | None, group: tuple[int, ...]) -> list[Pieces]:
+        """Returns the batches of collectives of the zero-based `step`, if any."""
+        if step is None or not self._study.has_exchange(step):
+            return []
         island = self._study.island
         key = group, find_due_exchanges(island.get_group_plan(group), step)
-        if key not in self._contributions:
-            batches = island.trace_collectives(step, group)
-            self._contributions[key] = []
-            for batch in batches:
-                message = encode_contributions(batch, 0, batch is batches[-1])
-                fields = json.loads(json.dumps(message.header))  # Tuples become lists.
-                layouts = [(x.dtype.name, x.shape) for x in message.arrays]
-                expected = Expected(fields.pop("kind"), fields, layouts)
-                self._contributions[key].append(expected)
-        return self._contributions[key]
+        if key not in self._batches:
+            self._batches[key] = [
+                Pieces(
+                    [(c.kind, c.is_max, c.pairs) for c in batch],
+                    [(c.operand.dtype.name, c.operand.shape) for c in batch],
+                    len(group),
+                )
+                for batch in island.trace_collectives(step, group)
+            ]
+        return self._batches[key]

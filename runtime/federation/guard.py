@@ -72,7 +72,6 @@ class GuardedLink:
         self._instruction = Instruction()
         self._end: int | None = None  # steps taken after this round, if it has a state
         self._awaited = "train"
-        self._results: Layouts = []
         self._has_sent_replica = self._has_trained = False
 
     def send(self, message: Message) -> None:
@@ -80,7 +79,7 @@ class GuardedLink:
         if message.kind == READY:
             self._awaited, self._end, self._has_sent_replica = "train", None, False
         elif message.kind == CONTRIBUTE:
-            self._awaited, self._results = "results", self._list_results(message)
+            self._awaited = "results"
         elif message.kind == "done":
             self._awaited, self._has_sent_replica = "train", bool(message.arrays)
             # The loss of a single step would stand on fewer examples than an exchange.
@@ -103,9 +102,7 @@ class GuardedLink:
             case "regroup", "results":
                 self._check_regroup(message)
             case "results", "results":
-                require(
-                    list_layouts(message) == self._results, "a mean of other shapes"
-                )
+                pass  # `PiecewiseLink` has held them against the contribution.
             case "state", "state":
                 is_whole = list_layouts(message) == self._study.common_layouts
                 # Another step would bring the next exchange forward.
@@ -115,14 +112,6 @@ class GuardedLink:
             case kind, _:
                 require(False, f"{shorten(ascii(kind))} out of turn")
         return message
-
-    def _list_results(self, message: Message) -> Layouts:
-        size, results = len(self._instruction.group), []
-        kinds = (kind for kind, _, _ in message.header["ops"])
-        for kind, (dtype, shape) in zip(kinds, list_layouts(message), strict=True):
-            shapes = {"all-gather": (size, *shape), "reduce-scatter": shape[1:]}
-            results.append((dtype, shapes.get(kind, shape)))
-        return results
 
     def _read(self, message: Message) -> Instruction:
         """Decodes an instruction, and checks its types, rank and group."""

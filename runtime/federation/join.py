@@ -3,7 +3,7 @@
 The site dials the coordinator, and again whenever the connection breaks. Its compiled
 steps outlive the connection. Every message passes, from the member outwards:
 
-    ProgressLink -> GuardedLink (instructions) -> MeteredLink (bytes) -> Connection
+    ProgressLink -> GuardedLink (instructions) -> PiecewiseLink -> MeteredLink (bytes)
 """
 
 import contextlib
@@ -24,6 +24,7 @@ from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.site import Identity, connect, enroll
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
+from diamond.runtime.federation.relay import PiecewiseLink
 from diamond.runtime.federation.results import decode_result
 from diamond.runtime.federation.site_duties import SiteDuties
 from diamond.runtime.federation.site_file import read_site_file
@@ -164,7 +165,7 @@ class _Site:
         self._check_offer(link.receive())
         study = self._study = self._study or self._prepare(link)
         site, policies = self._identity.site, list(self.meter.policies.values())
-        guard = GuardedLink(link, study, site, policies)
+        guard = GuardedLink(PiecewiseLink(link), study, site, policies)
         self._duties.get_history = lambda: guard.history
         watched = ProgressLink(guard, study, self._log, self._progress)
         try:

@@ -19,8 +19,10 @@ from diamond.runtime.federation.expectations import (
     Expected,
     RoundExpectations,
 )
+from diamond.runtime.federation.pieces import PIECE, Pieces
 from diamond.runtime.federation.reception import Guest, Reception
 from diamond.runtime.federation.record import Record
+from diamond.runtime.federation.relay import Relay
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.islands.rounds.protocol import (
@@ -41,7 +43,8 @@ class _Member:
     guest: Guest
     instruction: Instruction = field(default_factory=Instruction)
     history: str = ""
-    answers: deque[Expected] = field(default_factory=deque)  # each awaits "results"
+    attempt: Instruction = field(default_factory=Instruction)  # or a later "regroup"
+    batches: deque[Pieces] = field(default_factory=deque)  # each awaits "results"
     evaluates_at: int | None = None
     has_ended: bool = False
     asked_at: float = math.inf  # infinite while it waits for another site's state
@@ -90,6 +93,7 @@ class SiteTransport:
         self._record, self._run_dir, self._num_to_start = record, run_dir, num_to_start
         self._patience = patience
         self._expectations = RoundExpectations(study)
+        self._relay = Relay()
         self._members: dict[int, _Member] = {}
         self._deliveries: deque[Delivery] = deque()
         self._sums: dict[int, dict[int, Sums]] = {}  # by step, then by site
@@ -128,10 +132,12 @@ class SiteTransport:
         if (site := self._members.get(member)) is None:
             return
         owed = site.guest.owed
+        if message.kind != "state":  # That one precedes the pieces of its round.
+            self._relay.forget(member)
         if message.kind in ("train", "regroup"):
-            message = self._instruct(site, message)
+            message = self._instruct(member, site, message)
         elif message.kind == "results":
-            owed.expect([site.answers.popleft()])
+            owed.expect(self._open_next_batch(member, site))
         elif message.kind == "rollback":
             self._members[member] = _Member(site.guest)
             owed.expect([EXPECT_READY])
@@ -139,7 +145,7 @@ class SiteTransport:
         self._members[member].asked_at = math.inf if awaits_state else self.now()
         self._reception.send(site.guest, message)
 
-    def _instruct(self, site: _Member, message: Message) -> Message:
+    def _instruct(self, member: int, site: _Member, message: Message) -> Message:
         given = decode_instruction(message)
         reports = []
         if message.kind == "regroup":
@@ -151,14 +157,23 @@ class SiteTransport:
             site.instruction, site.history = instruction, self._history
             site.evaluates_at = instruction.step if instruction.evaluates else None
             reports = self._expectations.list_reports(instruction)
-        site.answers.clear()
+        site.attempt = instruction
         if not instruction.ends_run:
             step = None if end is None else end - 1
-            site.answers.extend(self._expectations.list_answers(instruction, step))
-            reports.append(site.answers.popleft())
+            batches = self._expectations.list_batches(step, instruction.group)
+            site.batches = deque(batches)
+            reports += self._open_next_batch(member, site)
         site.guest.owed.expect(reports)
         header = encode_instruction(instruction, kind=message.kind).header
         return Message(header | {"history": self._history}, message.arrays)
+
+    def _open_next_batch(self, member: int, site: _Member) -> list[Expected]:
+        """Returns the pieces that a site owes next, or else its "done"."""
+        if not site.batches:
+            return [self._expectations.expect_done(site.attempt)]
+        pieces = site.batches.popleft()
+        self._relay.expect(member, pieces, site.attempt, is_last=not site.batches)
+        return [Expected(PIECE, {}, layouts) for layouts in pieces.sent]
 
     def _revise(self, given: Instruction, end: int | None) -> Instruction:
         """Leaves only what the scheme calls for, in a round that ends at step `end`."""
@@ -184,6 +199,7 @@ class SiteTransport:
             member = guest.connection * self._study.num_sites + guest.site
             if isinstance(content, LossReason):
                 del self._members[member]
+                self._relay.forget(member)
                 self._deliveries.append((member, content))
             else:
                 self._translate(member, guest, content)
@@ -209,6 +225,13 @@ class SiteTransport:
                 self._deliveries.append((member, Message({"kind": READY})))
             return
         site, header = self._members[member], message.header
+        if message.kind == PIECE:
+            replies, contribution = self._relay.add(member, message)
+            for recipient, reply in replies:
+                self._reception.send(self._members[recipient].guest, reply)
+            if contribution is not None:
+                self._deliveries.append((member, contribution))
+            return
         match message.kind:
             case "end":
                 site.has_ended = True

@@ -169,6 +169,8 @@ def encode_contributions(
 
 def evaluate_contributions(messages: Sequence[Message]) -> list[Message]:
     """Maps a group's CONTRIBUTE messages to "results" replies, both in rank order."""
+    if "ops" not in messages[0].header:  # The transport has answered them in pieces.
+        return [Message({"kind": "results"})] * len(messages)
     results: list[list[Array]] = [[] for _ in messages]  # [member][collective]
     # All members run the same step, so any of the headers describes the collectives.
     ops = messages[0].header["ops"]

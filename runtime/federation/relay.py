@@ -1,0 +1,121 @@
+"""Carries a batch of collectives in `pieces`, between a site and its coordinator.
+
+    site sends      coordinator replies
+    PIECE           PIECE, as soon as the whole group has sent this one
+    its last PIECE  "results" without arrays, or "regroup" or "rollback"
+
+Members and `RoundCoordinator` see a CONTRIBUTE message and its reply, as ever. A site
+uses the pieces only once "results" confirms them, so the coordinator's decisions hold.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from diamond.runtime.federation.guard import list_layouts, require
+from diamond.runtime.federation.pieces import PIECE, Pieces
+from diamond.runtime.islands.coordination import Replies
+from diamond.runtime.islands.messages import Array, Message
+from diamond.runtime.islands.rounds.protocol import CONTRIBUTE, Instruction
+from diamond.runtime.islands.transports.interface import Link
+
+
+class PiecewiseLink:
+    """A site's `Link`, which cuts contributions and joins their results.
+
+    It belongs below the `GuardedLink`, which vouches for the group and the rank.
+    """
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._instruction: dict[str, Any] = {}
+        self._open: tuple[Pieces, Sequence[Array], int] | None = None
+
+    def send(self, message: Message) -> None:
+        """Queues a message, or all the pieces of a contribution."""
+        if message.kind != CONTRIBUTE:
+            self._link.send(message)
+            return
+        group = self._instruction["group"]
+        position = group.index(self._instruction["rank"])
+        pieces = Pieces(message.header["ops"], list_layouts(message), len(group))
+        self._open = pieces, message.arrays, position
+        for arrays in pieces.split(message.arrays, position):
+            self._link.send(Message({"kind": PIECE}, arrays))
+
+    def receive(self) -> Message:
+        """Returns the next whole message, or raises `PolicyError` for wrong pieces."""
+        message = self._link.receive()
+        if self._open is not None:
+            (pieces, operands, position), self._open = self._open, None
+            replies: list[Sequence[Array]] = []
+            while message.kind == PIECE:
+                expected = pieces.received[len(replies) :][:1]
+                require(expected == [list_layouts(message)], "a mean of other shapes")
+                replies.append(message.arrays)
+                message = self._link.receive()
+            if message.kind == "results":
+                is_whole = len(replies) == len(pieces.received) and not message.arrays
+                require(is_whole, "a mean of other shapes")
+                return Message(message.header, pieces.join(replies, operands, position))
+        if message.kind in ("train", "regroup"):
+            self._instruction = message.header
+        return message
+
+
+@dataclass
+class _Upload:
+    pieces: Pieces
+    instruction: Instruction
+    is_last: bool  # of the batches of its step
+    received: list[Sequence[Array]] = field(default_factory=list)
+
+
+class Relay:
+    """The coordinator's side, which takes only pieces of the expected layouts."""
+
+    def __init__(self) -> None:
+        self._uploads: dict[int, _Upload] = {}  # by member
+
+    def expect(
+        self, member: int, pieces: Pieces, instruction: Instruction, *, is_last: bool
+    ) -> None:
+        """Awaits a member's pieces for the group and attempt of `instruction`."""
+        self._uploads[member] = _Upload(pieces, instruction, is_last)
+
+    def forget(self, member: int) -> None:
+        """Drops the pieces of a member that has been answered or lost."""
+        self._uploads.pop(member, None)
+
+    def add(self, member: int, piece: Message) -> tuple[Replies, Message | None]:
+        """Takes a member's next piece.
+
+        Returns:
+            The pieces to send now and, after the member's last piece, its contribution
+            for the `RoundCoordinator`.
+        """
+        upload = self._uploads[member]
+        pieces, given = upload.pieces, upload.instruction
+        index = len(upload.received)
+        upload.received.append(piece.arrays)
+
+        # A late member may still be sending for an earlier attempt or another group.
+        arrived = {
+            other.instruction.rank: m
+            for m, other in self._uploads.items()
+            if other.instruction.attempt == given.attempt
+            and other.instruction.group == given.group
+            and len(other.received) > index
+        }
+        replies: Replies = []
+        if len(arrived) == len(given.group):
+            members = [arrived[rank] for rank in given.group]
+            uploads = [self._uploads[m].received[index] for m in members]
+            for m, arrays in zip(members, pieces.evaluate(index, uploads), strict=True):
+                replies.append((m, Message({"kind": PIECE}, arrays)))
+
+        if len(upload.received) < len(pieces.sent):
+            return replies, None
+        # Without "ops" there is nothing left to evaluate. The arrays are only counted.
+        header = {"kind": CONTRIBUTE, "attempt": given.attempt, "last": upload.is_last}
+        return replies, Message(header, [x for part in upload.received for x in part])
