@@ -1,0 +1,216 @@
+"""A served run in one process: the coordinator here, and each site in a thread."""
+
+import contextlib
+import threading
+from concurrent.futures import Future
+from functools import partial
+
+import numpy as np
+
+from diamond.dsl.load import load_text
+from diamond.runtime.cli.join import _load_served_scheme
+from diamond.runtime.federation import join, model_store
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.reception import Reception
+from diamond.runtime.federation.serve import ServeOptions, serve_sites
+from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.progress import NoProgress, Progress
+from diamond.runtime.training.run import run_session
+from diamond.runtime.training.session import open_session
+from tests.helpers.hubs import TIMEOUT, find_closed_port
+
+PATIENCE = 10 * TIMEOUT  # Only a failing test waits for it.
+TABLE = """table {
+  files = "site{site}.csv"; inputs = [age, dose]; categories = [ward]; target = sick
+  scale = standard; batch = 24; partition = files
+}"""
+
+
+def write_scheme(clauses, *, sites=2, train="", steps=16, data=TABLE, inner=""):
+    return f"""
+        model mlp {{ width = 8; layers = 1 }}
+        data {data}
+        train {{ optimizer = adam(lr = 0.03); steps = {steps}; {train} }}
+        mesh {{ site = {sites}; {inner} }}
+        replicas over site {{ {clauses} }}
+    """
+
+
+def write_table(path, site):
+    """Each site has older patients, more rows and more wards than the one before."""
+    rng = np.random.default_rng(site)
+    lines = ["name,age,dose,ward,sick"]
+    for row in range(120 + 40 * site):
+        age, dose = rng.normal(50 + 4 * site, 10), rng.normal()
+        sick = "yes" if age / 10 + dose + rng.normal() > 5.4 else "no"
+        lines.append(f"p{site}x{row},{age:.1f},{dose:.2f},w{row % (2 + site)},{sick}")
+    path.write_text("\n".join(lines) + "\n")
+
+
+class KilledError(Exception):
+    """Ends a site or the coordinator in the middle of a run."""
+
+
+class Watcher(Progress):
+    """Collects notes, and runs `at[step]` once when that step is reached."""
+
+    def __init__(self):
+        self.notes, self.at = [], {}
+        self._changed = threading.Condition()
+
+    def advance(self, step):
+        self.at.pop(step, lambda: None)()
+
+    def note(self, text):
+        with self._changed:
+            self.notes.append(text)
+            self._changed.notify_all()
+
+    def count(self, text):
+        return sum(text in note for note in self.notes)
+
+    def wait_for(self, text, count=1):
+        with self._changed:
+            assert self._changed.wait_for(lambda: self.count(text) >= count, PATIENCE)
+
+
+def run_in_background(function):
+    future = Future()
+
+    def run():
+        try:
+            future.set_result(function())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
+def kill():
+    raise KilledError
+
+
+class Consortium:
+    """The folders and processes of one study, whose `text` may be changed."""
+
+    def __init__(self, folder, text, monkeypatch):
+        self.folder, self.text = folder, text
+        self.address = f"127.0.0.1:{find_closed_port()}"
+        self.num_sites = load_text(text)[0].mesh[0].size
+        self.run_dir = folder / "coordinator"
+        self.coordinator = Watcher()
+        self.sites = [Watcher() for _ in range(self.num_sites)]
+        self.shown, self._invitations, self._futures = [], {}, []
+        (folder / "all").mkdir()
+        for site in range(self.num_sites):
+            (folder / f"site{site}").mkdir()
+            for name in ("all", f"site{site}"):
+                write_table(folder / name / f"site{site}.csv", site)
+        monkeypatch.setattr(join, "REDIAL_SECONDS", 0.05)
+        receive = Reception.receive
+        monkeypatch.setattr(
+            Reception, "receive", lambda *x: self._raise_failures() or receive(*x)
+        )
+        # Orbax numbers its operations per process, and mixes up those of two threads.
+        lock = threading.RLock()
+        for name in ("save", "restore"):
+            method = getattr(model_store.ModelStore, name)
+            monkeypatch.setattr(model_store.ModelStore, name, _locked(method, lock))
+
+    def site_dir(self, site):
+        return self.folder / f"site{site}" / "run"
+
+    def serve(self, **options):
+        options = ServeOptions(
+            root=self.folder,
+            run_dir=self.run_dir,
+            listen=self.address,
+            timeout=TIMEOUT,
+            **options,
+        )
+        return serve_sites(load_text(self.text)[0], options, self.coordinator)[1]
+
+    def join(self, site, policy=None, **options):
+        self.coordinator.wait_for("listening")
+        if site not in self._invitations:
+            self._invitations[site] = Authority.open(self.run_dir).invite(site)
+        root = self.site_dir(site).parent
+        defaults = {"ask_consent": lambda text, _: self.shown.append(text)}
+        options = join.JoinOptions(
+            root=root,
+            run_dir=self.site_dir(site),
+            load=partial(_load_served_scheme, policy=policy),
+            policies={root / "policy.sent": policy} if policy else {},
+            timeout=TIMEOUT,
+            **defaults | options,
+        )
+        invitation = self._invitations[site]
+        return join.join_study(invitation, "study", options, self.sites[site])[0]
+
+    def join_until_done(self, site, policy=None):
+        while True:
+            with contextlib.suppress(KilledError):
+                return self.join(site, policy)
+
+    def start(self, function):
+        """Runs a site in a thread, whose failure ends the coordinator's wait."""
+        future = run_in_background(function)
+        self._futures.append(future)
+        return future
+
+    def _raise_failures(self):
+        for future in self._futures:
+            if future.done():
+                future.result()
+
+    def start_sites(self, policy=None, sites=None):
+        sites = range(self.num_sites) if sites is None else sites
+        return [
+            self.start(partial(self.join_until_done, site, policy)) for site in sites
+        ]
+
+    def train(self, policy=None, **options):
+        """Returns the coordinator's result, once the sites have theirs."""
+        futures = self.start_sites(policy)
+        while True:
+            with contextlib.suppress(KilledError):
+                result = self.serve(**options)
+                break
+        for future in futures:
+            assert future.result(PATIENCE).metrics == result.metrics
+        return result
+
+    def simulate(self):
+        session = open_session(load_text(self.text)[0], self.folder / "all")
+        return run_session(session, self.folder / "all" / "run", NoProgress())
+
+    def assert_all_have_the_model_of(self, run_dir, bound=0.0):
+        expected = read_run(run_dir)
+        for folder in (self.run_dir, *map(self.site_dir, range(self.num_sites))):
+            run = read_run(folder)
+            assert (run.step, run.tensors.keys()) == (
+                expected.step,
+                expected.tensors.keys(),
+            )
+            for name, tensor in expected.tensors.items():
+                np.testing.assert_allclose(run.tensors[name], tensor, 0, bound)
+
+    def assert_equal_to_simulation(self, result):
+        simulated = self.simulate()
+        self.assert_all_have_the_model_of(self.folder / "all" / "run", 1e-6)
+        assert (result.steps, result.best_step) == (
+            simulated.steps,
+            simulated.best_step,
+        )
+        for name, value in simulated.metrics.items():
+            np.testing.assert_allclose(result.metrics[name], value, 0, 1e-6)
+        return simulated
+
+
+def _locked(method, lock):
+    def run(*arguments, **options):
+        with lock:
+            return method(*arguments, **options)
+
+    return run

@@ -1,0 +1,213 @@
+"""A site answers only what the scheme calls for, and a coordinator takes only that."""
+
+import functools
+from collections import deque
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.data.dataset import no_log
+from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.federation import summaries
+from diamond.runtime.federation.expectations import Expectations, Expected
+from diamond.runtime.federation.guard import GuardedLink
+from diamond.runtime.federation.meter import Meter, QuotaError
+from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.federation.site_file import SiteFile, read_site_file
+from diamond.runtime.federation.study import check_site_scheme, plan_study
+from diamond.runtime.islands.messages import READY, Message
+from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
+from tests.helpers.studies import write_scheme
+
+DIGITS = "digits { batch = 24 }"
+FIRST = Instruction(group=(0, 1), rank=1, shard_ids=(1, 3, 5, 7), restores=True)
+SECOND = Instruction(group=(0, 1), rank=1, clock=4, step=4, shard_ids=(9, 11, 13, 15))
+JOINING = replace(SECOND, receives_state=True)
+
+
+@functools.cache
+def make_study(rule="local(every = 4)"):
+    text = write_scheme(f"consistency = {rule}", data=DIGITS, train="evaluate = 8")
+    scheme = load_text(text)[0]
+    data = open_scheme_data(scheme, Path())
+    return plan_study(scheme, Path(), data, no_log, is_traced=False)
+
+
+def zeros(layouts):
+    return [np.zeros(shape, dtype) for dtype, shape in layouts]
+
+
+class MockCoordinator:
+    """The link under a site's guard."""
+
+    def __init__(self, study=None):
+        self.queue, self.heard = deque(), []
+        policies = [Policy(compression=(Int8(),))]
+        self.guard = GuardedLink(self, study or make_study(), 1, policies)
+        self.guard.send(Message({"kind": READY}))
+
+    def send(self, message):
+        self.heard.append(message)
+
+    def receive(self):
+        return self.queue.popleft()
+
+    def tell(self, message):
+        is_round = isinstance(message, Instruction)
+        self.queue.append(encode_instruction(message) if is_round else message)
+        return self.guard.receive()
+
+    def finish(self, instruction):
+        self.tell(instruction)
+        losses = [1.0, 2.0, 3.0, 6.0][: len(instruction.shard_ids)]
+        self.guard.send(Message({"kind": "done", "losses": losses}))
+        return self
+
+
+def test_the_rounds_of_the_scheme_pass_and_report_one_loss():
+    mock = MockCoordinator().finish(FIRST).finish(replace(SECOND, sends_state=True))
+    third = replace(SECOND, clock=8, step=8, shard_ids=(17, 19, 21, 23), evaluates=True)
+    mock.finish(third)
+    assert mock.heard[-1].header == {"kind": "done", "loss": 3.0}
+
+
+@pytest.mark.parametrize(
+    ("change", "request_"),
+    [
+        ({"shard_ids": (9,)}, "another length"),
+        ({"shard_ids": (9, 9, 9, 9)}, "other examples"),
+        ({"rank": 0}, "another site"),
+        ({"group": (0,)}, "impossible group"),
+        ({"group": (1, 1)}, "impossible group"),
+        ({"clock": 7, "step": 7, "shard_ids": (15,)}, "between two exchanges"),
+        ({"clock": 0, "step": 0, "shard_ids": (1, 3, 5, 7)}, "jump"),
+        ({"step": 8}, "between two exchanges"),
+        ({"restores": True}, "without a rollback"),
+        ({"evaluates": True}, "evaluation"),
+        ({"sends_replica": True}, "uncompressed parameters"),
+        ({"receives_state": True, "sends_state": True}, "that it has supplied"),
+        ({"clock": "4"}, "malformed"),
+        ({"saves": 1}, "malformed"),
+    ],
+)
+def test_an_instruction_beyond_the_scheme_never_reaches_the_site(change, request_):
+    with pytest.raises(PolicyError, match=request_):
+        MockCoordinator().finish(FIRST).tell(replace(SECOND, **change))
+
+
+def test_a_replica_that_differs_needs_the_codec_none():
+    study = make_study("local(every = 4, merge = 0.5)")
+    assert study.needs_mean(8)
+    for change in ({"sends_state": True}, {"sends_replica": True}):
+        with pytest.raises(PolicyError, match="uncompressed"):
+            MockCoordinator(study).finish(FIRST).tell(replace(SECOND, **change))
+
+
+def test_a_site_evaluates_no_model_that_the_coordinator_chose():
+    model = zeros(make_study().replica_layouts)
+    with pytest.raises(PolicyError, match="foreign model"):
+        MockCoordinator().finish(FIRST).tell(encode_instruction(SECOND, model))
+
+
+def test_a_state_cannot_bring_the_exchange_forward():
+    def offer(step):
+        mock, arrays = MockCoordinator(), zeros(make_study().common_layouts)
+        mock.tell(JOINING)
+        return mock.tell(Message({"kind": "state"}, [np.int32(step), *arrays[1:]]))
+
+    assert offer(4).kind == "state"
+    with pytest.raises(PolicyError, match="foreign state"):
+        offer(7)
+
+
+@pytest.mark.parametrize("kind", ["state", "results", "regroup", "send model", "\x1b"])
+def test_messages_out_of_turn_are_refused(kind):
+    with pytest.raises(PolicyError, match="out of turn") as caught:
+        MockCoordinator().finish(FIRST).tell(Message({"kind": kind}))
+    assert str(caught.value).isprintable()
+
+
+def test_the_common_state_has_no_optimizer_of_a_site():
+    names = make_study().common_names
+    assert {name.split("/")[0] for name in names} == {"step", "params"}
+
+
+@pytest.mark.parametrize(
+    ("header", "layouts", "reason"),
+    [
+        ({"kind": "end"}, [], "out of turn"),
+        ({"kind": "a", "step": 4}, [("int8", (2,))], "wrong `step`"),
+        ({"kind": "a", "step": 3, "b": 0}, [("int8", (2,))], "other fields"),
+        ({"kind": "a", "step": 3}, [("int8", (2**40,))], "other arrays"),
+        ({"kind": "fail", "cause": "a row's text"}, [], "wrong `cause`"),
+    ],
+)
+def test_a_message_must_be_the_expected_one(header, layouts, reason):
+    expected = Expected("a", {"step": 3}, [("int8", (2,))])
+    owed = Expectations(expected)
+    owed.check({"kind": "a", "step": 3}, expected.layouts)
+    with pytest.raises(ValueError, match="out of turn"):
+        owed.check({"kind": "a", "step": 3}, expected.layouts)
+    with pytest.raises(ValueError, match=reason):
+        Expectations(expected).check(header, layouts)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"classes": 10**9},
+        {"counts": [[0, 0, []]]},
+        {"counts": [[1.5, 0, []]]},
+        {"counts": None},
+        {"shapes": {"x": ["object", [2]]}},
+        {"shapes": {"x": ["float32", [2, 2**20, 2**20]]}},
+        {"shapes": []},
+    ],
+)
+def test_a_malformed_summary_is_refused(change):
+    session = make_study().session
+    summary = summaries.summarize(session.scheme, session.data, 0)
+    summaries.check_summary(summary, 2)
+    with pytest.raises(ValueError, match="malformed"):
+        summaries.check_summary(summary | change, 2)
+
+
+def test_the_quota_of_a_run_holds_across_restarts(tmp_path):
+    meter = Meter(SiteFile(), tmp_path)
+    meter.policies = {tmp_path / "sent": Policy(bytes=1000)}
+    meter.reserve(600)
+    again = Meter(read_site_file(tmp_path), tmp_path)  # as after `kill -9`
+    again.policies = meter.policies
+    assert 600 <= again.num_bytes <= 612
+    again.reserve(1000)
+    with pytest.raises(QuotaError, match="in a run"):
+        again.reserve(1001)
+
+
+def test_the_daily_quota_spans_runs(tmp_path):
+    meters = [Meter(SiteFile(), tmp_path) for _ in range(2)]
+    for meter in meters:
+        meter.policies = {tmp_path / "sent": Policy(daily=1000)}
+    meters[0].reserve(600)
+    with pytest.raises(QuotaError, match="a day"):
+        meters[1].reserve(600)
+
+
+@pytest.mark.parametrize(
+    ("clauses", "settings", "reason"),
+    [
+        ("", {"sites": 1}, "two or more sites"),
+        ("consistency = asynchronous", {}, "parameter server"),
+        ("", {"train": "non_finite = skip"}, "non_finite"),
+        ("", {"train": 'pretrained = "a/../../private"'}, "inside the directory"),
+    ],
+)
+def test_schemes_that_sites_cannot_train_are_refused(clauses, settings, reason):
+    scheme = load_text(write_scheme(clauses, data=DIGITS, **settings))[0]
+    with pytest.raises(InvalidSchemeError, match=reason):
+        check_site_scheme(scheme)

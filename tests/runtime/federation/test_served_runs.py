@@ -1,0 +1,237 @@
+"""Served runs end with the simulation's model at every site, whatever fails."""
+
+import json
+import threading
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.federation import join
+from diamond.runtime.federation.meter import QuotaError
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.errors import RefusedError
+from tests.helpers.studies import (
+    PATIENCE,
+    Consortium,
+    kill,
+    run_in_background,
+    write_scheme,
+)
+
+DILOCO = "consistency = local(every = 4, outer = nesterov); compression = int8"
+STREAMING = "consistency = local(every = 4, fragments = 2, delay = 1, progress = keep)"
+STRICT = Policy(every=4, compression=(Int8(),), columns=("age", "dose", "ward", "sick"))
+
+
+@pytest.fixture
+def consortium(tmp_path, monkeypatch):
+    return lambda *clauses, **settings: Consortium(
+        tmp_path, write_scheme(*clauses, **settings), monkeypatch
+    )
+
+
+def tamper(monkeypatch, change):
+    """Passes what the sites send through `change`, after all their own checks."""
+    send = join.MeteredLink.send
+    monkeypatch.setattr(join.MeteredLink, "send", lambda s, m: send(s, change(m)))
+
+
+def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkeypatch):
+    weighted = f"{DILOCO}; centralization = allreduce(weights = examples)"
+    study = consortium(weighted, train="evaluate = 8; checkpoint = 8")
+    sent = []
+    tamper(monkeypatch, lambda message: sent.append(message) or message)
+    result = study.train(STRICT)
+    simulated = study.assert_equal_to_simulation(result)
+    assert [site["loss"] for site in result.sites] == pytest.approx(
+        [site["loss"] for site in simulated.sites], abs=1e-6
+    )
+    # Only the exchanges have arrays, and the final model, which one site sends.
+    kinds = [message.kind for message in sent if message.arrays]
+    assert kinds.count("model") == 1
+    assert len(set(kinds)) == 2
+    headers = json.dumps([message.header for message in sent])
+    assert "ward" in headers
+    assert not any(text in headers for text in ('"name"', "p0x", "p1x", ".csv"))
+    assert all("`age`, `dose`" in text for text in study.shown)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("clauses", "settings"),
+    [
+        (f"{STREAMING}; compression = sign", {"sites": 3, "train": "evaluate = 8"}),
+        ("compression = topk(density = 0.2)", {}),
+        ("consistency = pipelined", {}),
+        ("consistency = local(every = 5, correction = scaffold)", {}),
+        ("centralization = gossip", {"sites": 4}),
+        (DILOCO, {"data": "digits { batch = 24 }"}),
+        (DILOCO, {"data": "digits { batch = 24; partition = dirichlet }"}),
+        (DILOCO, {"steps": "3 epochs", "train": "average = ema(decay = 0.9)"}),
+    ],
+)
+def test_other_schemes_equal_their_simulation(consortium, clauses, settings):
+    study = consortium(clauses, **settings)
+    study.assert_equal_to_simulation(study.train())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clauses", [DILOCO, STREAMING])
+def test_keep_and_stop_choose_the_simulated_step(consortium, clauses):
+    rules = "evaluate = 4; keep = best; stop = patience(evaluations = 3)"
+    study = consortium(clauses, train=rules, steps=400)
+    result = study.train()
+    assert result.best_step < result.steps < 400
+    study.assert_equal_to_simulation(result)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clauses", [DILOCO, STREAMING])
+def test_killed_processes_resume_to_the_same_model(consortium, clauses):
+    study = consortium(clauses, train="checkpoint = 8", steps=32)
+    study.sites[1].at[12] = study.coordinator.at[20] = kill
+    study.assert_equal_to_simulation(study.train())
+    assert study.sites[0].count("resuming from step") == 2
+    assert study.sites[0].count("resuming from step 16") == 1
+
+
+@pytest.mark.slow
+def test_a_longer_run_goes_on_from_the_sites_checkpoints(consortium):
+    study = consortium(DILOCO, steps=8)
+    study.train()
+    study.text = write_scheme(DILOCO, steps=16)
+    futures = [
+        study.start(
+            lambda s=s: study.coordinator.wait_for("listening", 2) or study.join(s)
+        )
+        for s in range(2)
+    ]
+    result = study.serve()
+    assert [future.result(PATIENCE).steps for future in futures] == [16, 16]
+    study.assert_equal_to_simulation(result)
+    study.text = write_scheme(DILOCO.replace("int8", "int4"), steps=24)
+    with pytest.raises(SetupError, match="different scheme"):
+        study.serve()
+
+
+def read_state(run_dir):
+    reader = CheckpointReader(run_dir / "checkpoints")
+    return reader.load_arrays(reader.latest_step(), ("",))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clauses", [DILOCO, STREAMING])
+def test_a_site_rejoins_with_the_common_state_and_no_optimizer(
+    consortium, clauses, monkeypatch
+):
+    study = consortium(clauses, sites=3, train="checkpoint = 4", steps=24)
+    study.sites[2].at[8] = kill
+    study.sites[0].at[12] = lambda: study.coordinator.wait_for("site 2 is ready", 2)
+    states = []
+    tamper(monkeypatch, lambda m: (m.kind == "give" and states.append(m)) or m)
+    study.train(STRICT if clauses == DILOCO else None)
+    assert study.coordinator.count("site 2 rejoined") == 1
+    study.assert_all_have_the_model_of(study.run_dir)
+    first, _, last = (read_state(study.site_dir(site)) for site in range(3))
+    for name in (name for name in first if "anchor" in name or "outer" in name):
+        np.testing.assert_array_equal(first[name], last[name])
+    [state] = states
+    common = [name for name in first if not name.startswith(("optimizer", "mixers"))]
+    assert len(state.arrays) == len(common)
+
+
+def poison(message):
+    arrays = [x * np.nan if x.dtype.kind == "f" else x for x in message.arrays]
+    return replace(message, arrays=arrays)
+
+
+def inflate(message):
+    return replace(message, arrays=[np.tile(x, 2) for x in message.arrays])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("spoil", "reason"), [(poison, "not finite"), (inflate, "other arrays")]
+)
+def test_a_site_that_sends_nonsense_is_dropped_and_gets_the_model_later(
+    consortium, monkeypatch, spoil, reason
+):
+    study, liars = consortium(DILOCO, sites=3), set()
+    study.sites[1].at[4] = lambda: liars.add(threading.current_thread())
+    tamper(
+        monkeypatch, lambda m: spoil(m) if threading.current_thread() in liars else m
+    )
+
+    def lie_and_return():
+        with pytest.raises(RefusedError, match=reason):
+            study.join(1)
+        liars.clear()
+        study.coordinator.wait_for("waiting to give the model to site 1")
+        return study.join(1)
+
+    futures = [*study.start_sites(sites=(0, 2)), study.start(lie_and_return)]
+    result = study.serve()
+    assert all(future.result(PATIENCE).steps == 16 for future in futures)
+    assert np.isfinite(result.metrics["loss"])
+    assert any(n.startswith("site 1") and reason in n for n in study.coordinator.notes)
+    study.assert_all_have_the_model_of(study.run_dir)
+
+
+@pytest.mark.slow
+def test_a_revoked_site_is_not_awaited(consortium):
+    study = consortium(DILOCO, sites=3)
+
+    def revoke():
+        Authority.open(study.run_dir).revoke(2)
+        study.coordinator.wait_for("site 2 was lost")
+
+    study.sites[0].at[4] = revoke
+    others, revoked = (
+        study.start_sites(sites=(0, 1)),
+        run_in_background(lambda: study.join(2)),
+    )
+    assert study.serve().steps == 16
+    assert all(future.result(PATIENCE).steps == 16 for future in others)
+    assert isinstance(revoked.exception(PATIENCE), RefusedError)
+
+
+@pytest.mark.slow
+def test_refusals_stay_at_the_site_and_the_same_command_then_works(
+    consortium, monkeypatch
+):
+    study, sent = consortium(DILOCO, steps=64, train="checkpoint = 4"), []
+    tamper(monkeypatch, lambda message: sent.append(message.kind) or message)
+    table = study.folder / "site1" / "site1.csv"
+    rows = table.read_text()
+
+    def decline(text, has_agreed):
+        raise SetupError("declined")
+
+    def make_mistakes():
+        table.write_text(rows + "Doe, Jane,47,1,w0,no\n")
+        with pytest.raises(DataError, match="Jane"):
+            study.join(1)
+        table.write_text(rows)
+        with pytest.raises(DataError, match="ward"):
+            study.join(1, Policy(columns=("age", "dose", "sick")))
+        with pytest.raises(SetupError, match="no plugin `own"):
+            study.join(1, plugins={"own.py": "0"})
+        with pytest.raises(SetupError, match="declined"):
+            study.join(1, ask_consent=decline)
+        assert set(sent) == {"hello", "fail"}
+        [other] = study.start_sites(sites=[0])
+        used = json.loads((study.site_dir(1) / "site.json").read_text())["bytes"]
+        with pytest.raises(QuotaError, match="raise `bytes`"):
+            study.join(1, Policy(bytes=used + 20_000))
+        return study.join(1), other.result(PATIENCE)
+
+    future = study.start(make_mistakes)
+    result = study.serve()
+    assert [each.steps for each in future.result(PATIENCE)] == [64, 64]
+    assert not study.coordinator.count("Jane")
+    assert study.coordinator.count("site 1 could not read its data") == 2
+    study.assert_equal_to_simulation(result)
