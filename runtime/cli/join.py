@@ -68,13 +68,13 @@ def join(
     with freeze_imports():
         from diamond.runtime.cli.result import print_result
         from diamond.runtime.federation.join import JoinOptions, join_study
-        from diamond.runtime.federation.protocol import digest_plugins
+        from diamond.runtime.federation.protocol import DeclinedError, digest_plugins
         from diamond.runtime.progress_bar import open_progress
 
     def ask_consent(text: str, has_agreed: bool) -> None:
         if dry_run:
             click.echo(text)
-            raise click.exceptions.Exit
+            raise DeclinedError
         if has_agreed:
             return
         click.echo(text, err=True)
@@ -82,7 +82,7 @@ def join(
             print_note("warning: without --policy, this site accepts any scheme")
         asks = not agrees and sys.stdin is not None and sys.stdin.isatty()
         if asks and not click.confirm("\ntake part?", err=True):
-            raise SetupError("declined; nothing about the data was sent")
+            raise DeclinedError("declined; nothing about the data was sent")
 
     def stop(number: int, frame: object) -> None:
         raise RunInterruptedError("stopped; the same command joins again", number)
@@ -100,7 +100,15 @@ def join(
         timeout=heartbeat_timeout,
     )
     progress = open_progress(sys.stderr)
-    result, num_bytes = join_study(invitation, name, join_options, progress)
+    try:
+        result, num_bytes = join_study(invitation, name, join_options, progress)
+    except DeclinedError:
+        if not dry_run:
+            raise
+        print_note(
+            "nothing about the data was sent; to take part, join from here again"
+        )
+        return
     print_note(f"{format_bytes(num_bytes)} have left this site during the run")
     print_result(name, result, {}, output_format)
 

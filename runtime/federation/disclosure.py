@@ -58,7 +58,7 @@ def _describe_reports(study: Study) -> list[str]:
     if num_replicas := sum(map(study.needs_mean, evaluated)):
         times = format_count(num_replicas, "time")
         lines.append(f"this site's own parameters, uncompressed: {model}, {times}")
-    state = format_bytes(count_bytes(study.common_layouts))
+    state = format_bytes(count_bytes(study.list_common_layouts(study.num_steps)))
     owner = "this site's model" if num_replicas else "the common model"
     return [
         *lines,

@@ -22,6 +22,7 @@ from diamond.runtime.islands.rounds.protocol import SHARE_STATE, Instruction
 
 NOT_FINITE = "sent values that are not finite"
 MAX_SAVED_STEPS = 64
+MAX_NUMBER = 1e100  # Sums and squares of losses and metrics stay finite.
 
 
 class Expected(NamedTuple):
@@ -97,9 +98,9 @@ class Expectations:
         if header.keys() != {"kind", *expected.fields}:
             raise ValueError(f"sent `{kind}` with other fields than the plan has")
         for name, wanted in expected.fields.items():
-            if not (
-                wanted(header[name]) if callable(wanted) else wanted == header[name]
-            ):
+            value = header[name]
+            is_equal = type(value) is type(wanted) and value == wanted
+            if not (wanted(value) if callable(wanted) else is_equal):
                 raise ValueError(f"sent `{kind}` with a wrong `{name}`")
         if layouts != expected.layouts:
             raise ValueError(f"sent `{kind}` with other arrays than the plan has")
@@ -108,7 +109,8 @@ class Expectations:
 def check_finite(header: Mapping[str, Any], arrays: Sequence[Array]) -> None:
     """Raises `ValueError` if a checked message has a NaN or an infinity."""
     numbers = [header.get("loss", 0.0), *header.get("sums", {}).values()]
-    if not all(np.isfinite(x).all() for x in (np.array(numbers), *arrays)):
+    is_bounded = all(abs(number) <= MAX_NUMBER for number in numbers)
+    if not (is_bounded and all(np.isfinite(array).all() for array in arrays)):
         raise ValueError(NOT_FINITE)
 
 
@@ -129,7 +131,8 @@ class RoundExpectations:
 
         reports = []
         if instruction.sends_state:
-            reports.append(Expected(SHARE_STATE, {}, study.common_layouts))
+            layouts = study.list_common_layouts(instruction.step)
+            reports.append(Expected(SHARE_STATE, {}, layouts))
         if instruction.saves:
             reports.append(Expected("saved", step))
         if instruction.evaluates:

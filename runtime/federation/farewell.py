@@ -5,8 +5,8 @@ from typing import Any
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.guard import list_layouts, require
-from diamond.runtime.federation.meter import QuotaError
 from diamond.runtime.federation.model_store import ModelStore
+from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.federation.results import RESULT_KEYS, get_model_step, is_result
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import Message

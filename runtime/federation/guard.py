@@ -72,7 +72,7 @@ class GuardedLink:
         self._instruction = Instruction()
         self._end: int | None = None  # steps taken after this round, if it has a state
         self._awaited = "train"
-        self._has_sent_replica = self._has_trained = False
+        self._has_sent_replica = False
 
     def send(self, message: Message) -> None:
         """Forwards a message, and notes which reply it calls for."""
@@ -84,8 +84,7 @@ class GuardedLink:
             self._awaited, self._has_sent_replica = "train", bool(message.arrays)
             # The loss of a single step would stand on fewer examples than an exchange.
             losses = message.header["losses"]
-            self._has_trained = bool(losses)
-            header = {"kind": "done", "loss": fmean(losses or [0.0])}
+            header = {"kind": "done", "loss": fmean(losses)}
             message = Message(header, message.arrays)
         self._link.send(message)
 
@@ -104,9 +103,12 @@ class GuardedLink:
             case "results", "results":
                 pass  # `PiecewiseLink` has held them against the contribution.
             case "state", "state":
-                is_whole = list_layouts(message) == self._study.common_layouts
+                step = self._instruction.clock
+                is_whole = list_layouts(message) == self._study.list_common_layouts(
+                    step
+                )
                 # Another step would bring the next exchange forward.
-                is_current = is_whole and message.arrays[0] == self._instruction.clock
+                is_current = is_whole and message.arrays[0] == step
                 require(is_current, "the adoption of a foreign state")
                 self._awaited = "train"
             case kind, _:
@@ -157,21 +159,20 @@ class GuardedLink:
             require(self._end is None, "a checkpoint without a rollback")
         else:
             require(has_state and step == self._end, f"a jump to step {step:,}")
-        end = study.find_round_end(step) if given.shard_ids else step
+        # Without training in between, a site would report on a state given to it.
+        end = step if given.ends_run else study.find_round_end(step)
         shard_ids = (s * study.num_sites + self._site for s in range(step, end))
         require(
-            given.shard_ids == tuple(shard_ids),
+            given.shard_ids == tuple(shard_ids) and (given.shard_ids or given.ends_run),
             "a round of another length, or on other examples",
         )
 
-        # An empty round must not renew the right to a report on a changed state.
-        is_fresh = given.restores or self._has_trained
         if given.evaluates:
             require(study.is_evaluated(step), f"an evaluation at step {step:,}")
         if given.sends_state:
             is_common = replicas_agree_after(study.session.scheme, step)
             require(
-                is_fresh and (is_common or self._allows_replicas),
+                is_common or self._allows_replicas,
                 "this site's uncompressed state",
             )
         if given.sends_replica:
@@ -183,7 +184,7 @@ class GuardedLink:
             is_mean = list_layouts(message) == study.replica_layouts
             require(is_mean and self._has_sent_replica, "the use of a foreign model")
         self._instruction, self._end = given, end
-        self._has_sent_replica = self._has_trained = False
+        self._has_sent_replica = False
         self._awaited = "state" if given.receives_state else "train"
 
     def _check_regroup(self, message: Message) -> None:

@@ -19,11 +19,12 @@ from diamond.runtime.failures import SetupError, explain_out_of_memory
 from diamond.runtime.federation import farewell, protocol
 from diamond.runtime.federation.disclosure import describe_study
 from diamond.runtime.federation.guard import FinishedError, GuardedLink, require
-from diamond.runtime.federation.meter import Meter, MeteredLink, QuotaError
+from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.site import Identity, connect, enroll
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
+from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.federation.relay import PiecewiseLink
 from diamond.runtime.federation.results import decode_result
 from diamond.runtime.federation.site_duties import SiteDuties
@@ -117,6 +118,7 @@ class _Site:
         self._file = read_site_file(run.path)
         self.meter = Meter(self._file, run.path)
         self.meter.policies = options.policies
+        stack.callback(self.meter.close)
         if not self._file.bytes:  # No connection has counted the enrolment.
             self.meter.reserve(HANDSHAKE_BYTES)
         self._text = ""  # of the scheme
@@ -154,7 +156,7 @@ class _Site:
                         link.send(Message({"kind": protocol.FAIL, "cause": cause}))
                     raise
         finally:
-            self.meter.settle(link.num_bytes)
+            self.meter.count(link.num_bytes)
 
     def _check_size(self, header: dict[str, Any], layouts: Layouts) -> None:
         if count_bytes(layouts) > self._max_bytes:
@@ -217,7 +219,9 @@ class _Site:
         if scheme.policy is not None:
             policies[self._run.path / LEDGER_FILE] = scheme.policy
         self.meter.policies = policies
-        setup = SiteSetup(scheme, site, options.root, policies, note)
+        setup = SiteSetup(
+            scheme, site, options.root, policies, bool(options.policies), note
+        )
 
         def ask_consent(preview: Preview) -> None:
             if preview is not None:
@@ -241,7 +245,7 @@ class _Site:
         # The largest message gathers indices and values from every site.
         shapes = study.session.data.example_shapes().values()
         batch = [(x.dtype.name, x.shape) for x in shapes]
-        own_bytes = count_bytes([*study.common_layouts, *batch])
+        own_bytes = count_bytes([*study.list_common_layouts(0), *batch])
         self._max_bytes = 4 * study.num_sites * own_bytes + 2**24
         return study
 

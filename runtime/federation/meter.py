@@ -3,23 +3,20 @@
 Bytes are recorded before they are sent, so a killed process can only overcount.
 """
 
+import contextlib
 from collections.abc import Mapping
 from pathlib import Path
 
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.failures import RunError
 from diamond.runtime.federation.network.site import Connection, estimate_sent_bytes
+from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.federation.site_file import SiteFile
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.policy import Ledger
 
 # Recording this share of the total in advance keeps the number of writes logarithmic.
 ADVANCE = 0.02
-
-
-class QuotaError(RunError):
-    """A message would exceed the bytes that a policy allows, and was not sent."""
 
 
 class Meter:
@@ -47,9 +44,15 @@ class Meter:
                 self._record(total)
         self.num_bytes = max(self.num_bytes, total)
 
-    def settle(self, total: int) -> None:
-        """Records what has really been sent, once a connection is closed."""
-        self._file.bytes = self.num_bytes = max(self.num_bytes, total)
+    def count(self, total: int) -> None:
+        """Raises the total by bytes that have already left, such as heartbeats."""
+        with contextlib.suppress(QuotaError):
+            self.reserve(total)
+        self.num_bytes = max(self.num_bytes, total)
+
+    def close(self) -> None:
+        """Records the run's total without what was reserved in advance."""
+        self._file.bytes = self.num_bytes
         self._file.write(self._run_dir)
 
     def _record(self, total: int) -> None:

@@ -21,7 +21,15 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.legality.finding import LegalityError
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    RunError,
+    RunInterruptedError,
+    SetupError,
+)
 
 HELLO, SCHEME = "hello", "scheme"
 SCAN, SUMMARY, GATHERED = "scan", "summary", "gathered"
@@ -34,13 +42,26 @@ class PolicyError(SetupError):
     """The coordinator has asked for something that the site did not agree to."""
 
 
+class DeclinedError(SetupError):
+    """A site has seen what would leave it, and has not agreed."""
+
+
+class QuotaError(RunError):
+    """A message would exceed the bytes that a policy allows, and was not sent."""
+
+
 # All that the coordinator learns of an error, whose text may quote a row.
-FAILURES: dict[str, tuple[type[BaseException], str]] = {
+FAILURES: dict[str, tuple[Any, str]] = {
     "data": (DataError, "could not read its data, or may not use it"),
-    "scheme": (InvalidSchemeError, "cannot train this scheme, or may not"),
+    "scheme": (
+        (InvalidSchemeError, SchemeError, LegalityError),
+        "cannot train this scheme, or may not",
+    ),
     "policy": (PolicyError, "was asked for more than its policy allows"),
+    "consent": (DeclinedError, "has seen the scheme, and not agreed to it yet"),
+    "quota": (QuotaError, "has sent all that its policy allows"),
     "setup": (SetupError, "could not be set up"),
-    "stop": (KeyboardInterrupt, "was stopped"),
+    "stop": ((RunInterruptedError, KeyboardInterrupt), "was stopped"),
     "other": (BaseException, "failed"),
 }
 

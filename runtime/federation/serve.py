@@ -15,7 +15,7 @@ from typing import Any
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import identity
-from diamond.runtime.failures import RunInterruptedError, SetupError
+from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.handover import Handover
 from diamond.runtime.federation.network.authority import Authority
@@ -191,7 +191,12 @@ def _plan(
     scheme: Scheme, record: Record, options: ServeOptions, progress: Progress
 ) -> Study:
     data = make_stand_in(scheme, record.gathered[protocol.SUMMARY])
-    study = plan_study(scheme, options.root, data, progress.note, is_traced=True)
+    try:
+        study = plan_study(scheme, options.root, data, progress.note, is_traced=True)
+    except Failure:
+        if not record.saved:  # The sites may mend their data, and describe it again.
+            replace(record, gathered={}).write(options.run_dir)
+        raise
     session = study.session
     train = scheme.train
     if criteria := [rule for rule in (train.keep, train.stop) if rule is not None]:

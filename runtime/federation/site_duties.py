@@ -70,14 +70,16 @@ class SiteDuties:
     def export_state(self, state: State) -> list[Array]:
         """Returns what all sites have in common."""
         arrays = leaves.to_arrays(state)
-        return [np.array(arrays[name]) for name in self._study.common_names]
+        return [
+            np.array(arrays[name]) for name in self._study.list_common(int(state.step))
+        ]
 
     def import_state(self, state: State, arrays: Sequence[Array]) -> State:
         """Adopts what all sites have in common, and keeps its own optimizer."""
         resumable = [step for step, history in self._models.list_histories() if history]
         if state.step == 0 and resumable:
             state = self._models.restore(resumable[-1])
-        common = dict(zip(self._study.common_names, arrays, strict=True))
+        common = dict(zip(self._study.list_common(int(arrays[0])), arrays, strict=True))
         state = replace_arrays(state, common)
         plan, step = self._study.session.plan, int(state.step)
         # The anchors of inner axes still describe the parameters that were replaced.

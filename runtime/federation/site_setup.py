@@ -31,6 +31,7 @@ class SiteSetup:
         site: The site's index.
         root: The directory of its data.
         policies: Its policies, by the path of their ledger.
+        has_own_policy: Whether one of them is not the scheme's.
         note: Receives messages for the user.
     """
 
@@ -38,6 +39,7 @@ class SiteSetup:
     site: int
     root: Path
     policies: Mapping[Path, Policy]
+    has_own_policy: bool
     note: LogFn
 
     @property
@@ -76,7 +78,9 @@ class SiteSetup:
         return self._plan(summaries.complete(scheme, data, gathered), self.note)
 
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
-        policies = list(self.policies.values()) or [Policy()]
+        policies = list(self.policies.values())
+        if not self.has_own_policy:  # The scheme must not lower the default of `rows`.
+            policies.append(Policy())
         with wrap_value_errors():
             return open_scheme_data(
                 self.scheme,

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cached_property
-from pathlib import Path, PurePath
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -61,9 +61,6 @@ def _find_problems(scheme: Scheme) -> Iterator[str]:
         yield "the scheme has no `data` block"
     if isinstance(scheme.data, Table) and scheme.data.key is not None:
         yield "a table with a `key` needs `diamondc run`: its parties cannot be sites"
-    pretrained = PurePath(scheme.train.pretrained or "")
-    if pretrained.is_absolute() or ".." in pretrained.parts:
-        yield "`train.pretrained` must be inside the directory of each site's data"
     if scheme.train.non_finite != "stop":
         yield "remove `train.non_finite`: a site whose values are not finite is dropped"
 
@@ -140,35 +137,37 @@ class Study:
         """Returns the initial state of a site."""
         return self.island.program.init(jax.random.key(self.session.scheme.train.seed))
 
-    @cached_property
-    def common_names(self) -> list[str]:
-        """The arrays that a returning site gets from another, the step first.
+    def list_common(self, step: int) -> dict[str, tuple[str, tuple[int, ...]]]:
+        """Returns the layouts, by name, of what a site gets that rejoins at `step`.
 
-        Where replicas agree, the exchanges alone determine them. What only one site's
-        data has shaped stays there: its optimizer, residuals and inner exchanges.
+        The step comes first. Where replicas agree, the exchanges alone determine these
+        arrays. What one site's data has shaped stays there: its optimizer, residuals
+        and inner exchanges.
         """
         program = self.island.program
         state, axis = program.abstract_state, program.plan.axes[0].name
+        common = ["params/", "variables/", "average/"]
+        common += [f"rules/{axis}.", f"mixers/{axis}."]
+        # A scheme may begin with synchronous steps, which keep the optimizers equal.
+        if all(
+            exchange.subject == "gradients" or exchange.agreement.start >= step
+            for exchange in self.session.plan.exchanges
+            if exchange.agreement.axis == axis
+        ):
+            common.append("optimizer/")
         own = resize.find_per_replica_names(state, axis)
-        common = (
-            "params/",
-            "variables/",
-            "average/",
-            f"rules/{axis}.",
-            f"mixers/{axis}.",
-        )
-        private = {name for name in own if not name.startswith(common)}
+        private = {name for name in own if not name.startswith(tuple(common))}
         private |= find_private_names(state, axis)
         frozen = program.executables.frozen
         (params, _), (average, _) = map(frozen.split, (state.params, state.average))
-        trained = state._replace(params=params, average=average)
-        return [name for name in leaves.to_targets(trained) if name not in private]
+        targets = leaves.to_targets(state._replace(params=params, average=average))
+        return {
+            n: (x.dtype.name, x.shape) for n, x in targets.items() if n not in private
+        }
 
-    @cached_property
-    def common_layouts(self) -> Layouts:
-        """The types and shapes of `common_names`."""
-        targets = leaves.to_targets(self.island.program.abstract_state)
-        return [(targets[n].dtype.name, targets[n].shape) for n in self.common_names]
+    def list_common_layouts(self, step: int) -> Layouts:
+        """Returns the values of `list_common`."""
+        return list(self.list_common(step).values())
 
     @cached_property
     def replica_layouts(self) -> Layouts:
@@ -186,7 +185,7 @@ class Study:
     @cached_property
     def digest(self) -> str:
         """Identifies the scheme, with epochs as steps, and the shapes of its state."""
-        text = emit_scheme(self.session.scheme) + repr(self.common_layouts)
+        text = emit_scheme(self.session.scheme) + repr(self.list_common(self.num_steps))
         return hashlib.sha256(text.encode()).hexdigest()
 
     @cached_property

@@ -109,6 +109,8 @@ def find_difference(summary: Summary, other: Summary, other_site: int) -> str | 
             f"has batches of {summary['shapes']}, but site {other_site} of "
             f"{other['shapes']}"
         )
+    if (summary["classes"] is None) != (other["classes"] is None):
+        return f"has another kind of target than site {other_site}: classes or numbers"
     if summary["preprocessing"] != other["preprocessing"]:
         return (
             f"has other classes, statistics or tokens than site {other_site}; tables "

@@ -150,7 +150,7 @@ class SiteTransport:
         reports = []
         if message.kind == "regroup":
             end: int | None = given.clock + 1
-            instruction = self._revise(given, given.clock + 1)
+            instruction = self._revise(given, end)
         else:
             end = given.clock + len(given.shard_ids) if given.shard_ids else None
             instruction = self._revise(given, end)
@@ -239,6 +239,11 @@ class SiteTransport:
             case protocol.SUMS:
                 site.evaluates_at = None
                 sums = Sums(header["sums"], header["count"] if header["sums"] else 0)
+                try:
+                    average_sums(self._study.session.task, [sums])
+                except (ArithmeticError, ValueError):
+                    self._reception.drop(guest, "sent sums that no examples can have")
+                    return
                 self._sums.setdefault(header["step"], {})[guest.site] = sums
                 return
             case "saved":

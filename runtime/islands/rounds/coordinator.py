@@ -258,7 +258,8 @@ class RoundCoordinator:
         members = roster.sort_by_rank([*up_to_date, *receivers])
         max_length = 0 if self._is_stopping else ledger.count_steps_left(len(members))
         # The final checkpoint needs the mean. If it is missing, an empty round follows.
-        if previous.sends_replica and max_length == 0:
+        # Sites send it after the last step, and save their own replicas at a stop.
+        if (previous.sends_replica or self._config.has_sites) and max_length == 0:
             if not self._is_stopping:
                 step = max(step, decisions.num_steps)
             due = decisions.plan(previous.step, step, ends_run=True)

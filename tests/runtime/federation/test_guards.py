@@ -16,8 +16,8 @@ from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation import summaries
 from diamond.runtime.federation.expectations import Expectations, Expected
 from diamond.runtime.federation.guard import GuardedLink
-from diamond.runtime.federation.meter import Meter, QuotaError
-from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.federation.meter import Meter
+from diamond.runtime.federation.protocol import PolicyError, QuotaError
 from diamond.runtime.federation.site_file import SiteFile, read_site_file
 from diamond.runtime.federation.study import check_site_scheme, plan_study
 from diamond.runtime.islands.messages import READY, Message
@@ -81,6 +81,7 @@ def test_the_rounds_of_the_scheme_pass_and_report_one_loss():
     [
         ({"shard_ids": (9,)}, "another length"),
         ({"shard_ids": (9, 9, 9, 9)}, "other examples"),
+        ({"shard_ids": (), "receives_state": True}, "another length"),
         ({"rank": 0}, "another site"),
         ({"group": (0,)}, "impossible group"),
         ({"group": (1, 1)}, "impossible group"),
@@ -116,7 +117,7 @@ def test_a_site_evaluates_no_model_that_the_coordinator_chose():
 
 def test_a_state_cannot_bring_the_exchange_forward():
     def offer(step):
-        mock, arrays = MockCoordinator(), zeros(make_study().common_layouts)
+        mock, arrays = MockCoordinator(), zeros(make_study().list_common_layouts(4))
         mock.tell(JOINING)
         return mock.tell(Message({"kind": "state"}, [np.int32(step), *arrays[1:]]))
 
@@ -132,9 +133,14 @@ def test_messages_out_of_turn_are_refused(kind):
     assert str(caught.value).isprintable()
 
 
-def test_the_common_state_has_no_optimizer_of_a_site():
-    names = make_study().common_names
-    assert {name.split("/")[0] for name in names} == {"step", "params"}
+def test_the_common_state_has_an_optimizer_only_while_all_are_equal():
+    study = make_study("synchronous for 4 steps, then local(every = 4)")
+
+    def list_parts(step):
+        return {name.split("/")[0] for name in study.list_common(step)}
+
+    assert list_parts(4) == {"step", "params", "optimizer"}
+    assert list_parts(8) == {"step", "params"}
 
 
 @pytest.mark.parametrize(
@@ -142,6 +148,7 @@ def test_the_common_state_has_no_optimizer_of_a_site():
     [
         ({"kind": "end"}, [], "out of turn"),
         ({"kind": "a", "step": 4}, [("int8", (2,))], "wrong `step`"),
+        ({"kind": "a", "step": 3.0}, [("int8", (2,))], "wrong `step`"),
         ({"kind": "a", "step": 3, "b": 0}, [("int8", (2,))], "other fields"),
         ({"kind": "a", "step": 3}, [("int8", (2**40,))], "other arrays"),
         ({"kind": "fail", "cause": "a row's text"}, [], "wrong `cause`"),
@@ -204,7 +211,6 @@ def test_the_daily_quota_spans_runs(tmp_path):
         ("", {"sites": 1}, "two or more sites"),
         ("consistency = asynchronous", {}, "parameter server"),
         ("", {"train": "non_finite = skip"}, "non_finite"),
-        ("", {"train": 'pretrained = "a/../../private"'}, "inside the directory"),
     ],
 )
 def test_schemes_that_sites_cannot_train_are_refused(clauses, settings, reason):

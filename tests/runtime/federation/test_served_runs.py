@@ -11,9 +11,9 @@ from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation import join
-from diamond.runtime.federation.meter import QuotaError
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.protocol import QuotaError
 from tests.helpers.studies import (
     PATIENCE,
     Consortium,
