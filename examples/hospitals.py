@@ -8,8 +8,14 @@ rejected before training.
 Run `python examples/hospitals.py` to compare the federated model with single-hospital
 models and with centralized training. A second study predicts diabetes progression, with
 patients assigned to hospitals by body mass index.
+
+`python examples/hospitals.py --sites DIR` instead writes a folder for each hospital and
+one for a coordinator, which can be moved to separate machines, and prints the commands
+that train the first study between them.
 """
 
+import argparse
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -42,6 +48,21 @@ REGRESSION = replace(
     optimizer=diamond.Call("sgd", (("lr", 0.05),)),
     loss=diamond.MeanSquaredError(),
 )
+# The study as files. The scheme is the coordinator's, and each hospital has a policy.
+SCHEME_TEXT = """scheme hospitals
+
+model mlp { width = 32; layers = 1 }
+data arrays {
+  file = "hospital{site}.npz"; batch = 128; held_out = 0.0; partition = files
+}
+train { optimizer = sgd(lr = 0.5); steps = 400 }
+mesh { hospital = 4 }
+replicas over hospital {
+  centralization = allreduce(weights = examples)
+  consistency    = local(every = 20, correction = scaffold)
+}
+"""
+POLICY_TEXT = "policy { every = 20; examples = 500; bytes = 200 kB }\n"
 
 
 def write_records(folder: Path, disease: str) -> tuple[np.ndarray, np.ndarray]:
@@ -84,7 +105,44 @@ def main(out: Path, disease: str = "cancer") -> dict[str, float]:
     return scores
 
 
+def write_sites(out: Path, address: str) -> list[str]:
+    """Writes what each party starts with, and returns the commands of the study."""
+    x, _ = write_records(out, "cancer")
+    (out / "all.npz").unlink()
+    coordinator = out / "coordinator"
+    coordinator.mkdir(exist_ok=True)
+    (coordinator / "hospitals.diamond").write_text(SCHEME_TEXT)
+    serve = f"diamondc serve hospitals.diamond --listen {shlex.quote(address)}"
+    invitations, joins = [], []
+    for site in range(HOSPITALS):
+        home = out / f"hospital{site}"
+        home.mkdir(exist_ok=True)
+        (out / f"hospital{site}.npz").replace(home / f"hospital{site}.npz")
+        (home / "policy.diamond").write_text(POLICY_TEXT)
+        np.save(home / "new_patients.npy", x[site::HOSPITALS])
+        invite = f"diamondc invite runs/hospitals --site {site}"
+        invitations.append((coordinator, invite))
+        joins.append((home, f"diamondc join INVITATION_{site} --policy policy.diamond"))
+    predict = "diamondc predict runs/hospitals new_patients.npy --to predicted.csv"
+    commands = [
+        (coordinator, f"{serve} --out runs/hospitals"),
+        *invitations,
+        *joins,
+        (out / "hospital0", predict),
+    ]
+    return [f"(cd {shlex.quote(str(home))} && {words})" for home, words in commands]
+
+
 if __name__ == "__main__":
-    for disease, metric in {"cancer": "accuracy", "diabetes": "R2"}.items():
-        for name, score in main(Path("runs/hospitals", disease), disease).items():
-            print(f"{disease:9} {name:10} {metric} {score:.3f}")
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--sites", type=Path, metavar="DIR")
+    parser.add_argument("--listen", default="127.0.0.1:8443", metavar="HOST:PORT")
+    options = parser.parse_args()
+    if options.sites:
+        print("# `serve` and each `join` need a terminal of their own.")
+        print("# INVITATION_N is what `invite --site N` prints.")
+        print(*write_sites(options.sites, options.listen), sep="\n")
+    else:
+        for disease, metric in {"cancer": "accuracy", "diabetes": "R2"}.items():
+            for name, score in main(Path("runs/hospitals", disease), disease).items():
+                print(f"{disease:9} {name:10} {metric} {score:.3f}")

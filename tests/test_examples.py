@@ -7,15 +7,18 @@ import math
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 
+import click
 import jax
 import numpy as np
 import pytest
 from PIL import Image
 
 import diamond
+from diamond.runtime.cli.command import diamondc
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.comparison import follow, follow_copies, is_unrounded, shadow
@@ -222,6 +225,27 @@ def test_hospitals_learn_from_each_other(tmp_path, disease) -> None:
     alone = [accuracy[f"hospital{site}"] for site in range(4)]
     assert accuracy["together"] > max(alone) + 0.02
     assert accuracy["together"] > accuracy["all"] - 0.02
+
+
+def test_each_hospital_gets_a_folder_with_its_records_alone(tmp_path) -> None:
+    example, out = _load("hospitals"), tmp_path / "the sites"
+    commands = example.write_sites(out, "127.0.0.1:8443")
+    files = sorted(str(path.relative_to(out)) for path in out.rglob("*.*"))
+    assert files == ["coordinator/hospitals.diamond"] + [
+        f"hospital{site}/{name}"
+        for site in range(4)
+        for name in (f"hospital{site}.npz", "new_patients.npy", "policy.diamond")
+    ]
+    policy = diamond.load(out / "hospital3/policy.diamond").policy
+    assert replace(diamond.load(out / files[0]), policy=policy) == example.STUDY
+    # A shell enters each folder, and the real command accepts the words.
+    script = "\n".join(['diamondc() { printf "%s\\n" "$*"; }', *commands])
+    calls = subprocess.check_output(["sh", "-ec", script], text=True).splitlines()
+    names = [call.split()[0] for call in calls]
+    assert names == ["serve", *["invite"] * 4, *["join"] * 4, "predict"]
+    for name, *words in map(str.split, calls):
+        command = diamondc.get_command(click.Context(diamondc), name)
+        assert not command.make_parser(click.Context(command)).parse_args(words)[1]
 
 
 @pytest.mark.slow
