@@ -67,5 +67,5 @@ def obtain_model(
         )
     is_model = list_layouts(answer) == study.replica_layouts
     require(answer.kind == protocol.MODEL and is_model, "the use of a foreign model")
-    models.write_model(step, answer.arrays)
+    models.write_model(step, answer.arrays, result["steps"])
     return result

@@ -48,7 +48,7 @@ class Handover:
         self._models = ModelStore(study, run, note)
 
     def fetch_model(self, step: int, holders: Sequence[Guest]) -> None:
-        """Saves the model of `step`, or warns if no site's policy lets it go.
+        """Saves the model of `step`, or warns if the sites decline to send it.
 
         Raises:
             RunError: If the sites that have it are gone.
@@ -64,7 +64,7 @@ class Handover:
             self._reception.send(guest, message)
             answer = self._await_answer(guest)
             if answer is not None and answer.kind == protocol.MODEL:
-                self._models.write_model(step, answer.arrays)
+                self._models.write_model(step, answer.arrays, step)
                 own_inputs = self._study.session.inputs
                 self._run.write_inputs({**answer.header["inputs"], **own_inputs})
                 return
@@ -73,7 +73,10 @@ class Handover:
             raise RunError(
                 "the sites were lost before one had sent the model; repeat the command"
             )
-        self._note("warning: no site's policy has room to send the model here")
+        self._note(
+            f"warning: the model of step {step:,} is not saved here: the sites that "
+            "are present lack it, or their policies have no room to send it"
+        )
 
     def _await_answer(self, guest: Guest) -> Message | None:
         while not self._should_stop():

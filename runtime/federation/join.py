@@ -133,7 +133,12 @@ class _Site:
                 return self._attend_once()
             except ConnectionError as error:
                 self._progress.stop()
-                if self._file.result is not None:  # The coordinator has ended since.
+                if self._file.result is not None:
+                    if self._study is None:
+                        self._progress.note(
+                            "the run has ended, and its coordinator cannot be reached; "
+                            "to train longer, join once it serves again"
+                        )
                     return self._file.result
                 if str(error) != last_cause:
                     last_cause = str(error)

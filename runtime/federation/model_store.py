@@ -68,12 +68,25 @@ class ModelStore:
     def save(self, state: State, history: str | None, *, is_common: bool) -> None:
         """Saves a state, whose model is that of all sites if `is_common`."""
         self.store.discard_after(int(state.step))
+        self._write(state, history, is_common)
+
+    def _write(self, state: State, history: str | None, is_common: bool) -> None:
         try:
             meta = self._meta | {HISTORY: history, IS_COMMON: is_common}
             self._checkpointer.save(state, meta)
             self._checkpointer.wait()
         except NonFiniteError as error:
             raise RunError(f"{error}; try a smaller learning rate") from None
+
+    def update_scheme(self, state: State) -> None:
+        """Saves a restored state again if the scheme has changed, e.g. its `keep`."""
+        if not self._has_current_scheme(step := int(state.step)):
+            meta = self.store.metadata(step)
+            self._write(state, meta.get(HISTORY), bool(meta.get(IS_COMMON)))
+
+    def _has_current_scheme(self, step: int) -> bool:
+        is_saved = step in self.store.all_steps()
+        return is_saved and self.store.metadata(step)["scheme"] == self._meta["scheme"]
 
     def has_model(self, step: int) -> bool:
         """Returns whether a step is saved, with the model of all sites."""
@@ -86,8 +99,15 @@ class ModelStore:
             return None
         return export_replica(self.restore(step), self._program.executables.frozen)
 
-    def write_model(self, step: int, model: Sequence[Array]) -> None:
-        """Saves a model for inference. Without a history, no training resumes it."""
+    def write_model(self, step: int, model: Sequence[Array], last_step: int) -> None:
+        """Saves the result of a run. Without a history, no training resumes from it.
+
+        `predict` chooses a checkpoint by the scheme of the latest, so later ones stay
+        only if they end with this run's `last_step`.
+        """
         state = self._study.init()._replace(step=np.array(step, np.int32))
         state = import_replica(state, model, self._program.executables.frozen)
-        self.save(state, None, is_common=True)
+        has_ended = self._has_current_scheme(last_step)
+        self.store.discard_after(last_step if has_ended else step)
+        self.store.best_step = step
+        self._write(state, None, is_common=True)

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from diamond.runtime import files
+from diamond.runtime.checkpoints.store import MAX_TO_KEEP
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.untrusted_json import parse_json
 
 RECORD_FILE = "sites/record.json"
 MAX_BYTES = 2**28
-MAX_SAVED = 4096  # The best checkpoint may be far from the latest.
 
 
 @dataclass
@@ -29,7 +29,7 @@ class Record:
         scheme: Text of the scheme that was last served.
         gathered: The answers to SCAN and SUMMARY, with one value per site.
         meta: Result of `describe_run`, once the run is planned.
-        saved: `[step, history]` of the latest checkpoints at the sites, oldest first.
+        saved: `[step, history]` of the checkpoints at the sites, oldest first.
         result: The run's result as JSON, once `scheme` is trained to its end.
         served: The sites that have the model of `result`.
     """
@@ -42,10 +42,11 @@ class Record:
     result: dict[str, Any] | None = None
     served: list[int] = field(default_factory=list)
 
-    def add_saved(self, step: int, history: str) -> None:
-        """Records a checkpoint, which replaces those of the same and later steps."""
-        earlier = [entry for entry in self.saved if entry[0] < step]
-        self.saved = [*earlier, [step, history]][-MAX_SAVED:]
+    def add_saved(self, step: int, history: str, best_step: int | None) -> None:
+        """Records a checkpoint, and forgets those that the sites delete for it."""
+        saved = [*(entry for entry in self.saved if entry[0] < step), [step, history]]
+        best = [entry for entry in saved[:-MAX_TO_KEEP] if entry[0] == best_step]
+        self.saved = best + saved[-MAX_TO_KEEP:]
 
     def find_history(self, step: int) -> str | None:
         """Returns the history of the checkpoint that counts for `step`, if any."""

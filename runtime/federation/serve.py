@@ -116,6 +116,8 @@ def serve_sites(
             f"listening on {options.listen} for {num_sites} sites; invite each with "
             f"`diamondc invite {options.run_dir} --site N`"
         )
+        if not record.gathered:
+            run.write_info(scheme.name, num_members=num_sites)
         while not record.gathered:
             if signals:
                 raise RunInterruptedError("stopped before the first step", signals[0])
@@ -242,6 +244,13 @@ def _train(
             if event == "gone":
                 fields["site"] = fields["member"] % study.num_sites
             journal.log_event(event, **fields)
+            absent = transport.list_absent() if event == "gone" else []
+            if study.num_sites - len(absent) < min_sites:
+                progress.stop()
+                progress.note(
+                    f"training needs {min_sites} sites, and waits for site "
+                    + ", ".join(map(str, absent))
+                )
 
         log_event("started", sites=study.num_sites, least=min_sites)
         controller = RunController(

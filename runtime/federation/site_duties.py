@@ -110,8 +110,10 @@ class SiteDuties:
             )
             saves_mean = bool(mean and may_be_result)
             is_common = saves_mean or replicas_agree_after(scheme, step)
-            if not instruction.restores:
-                self._models.store.best_step = instruction.best_step
+            self._models.store.best_step = instruction.best_step
+            if instruction.restores:
+                self._models.update_scheme(state)
+            else:
                 saved = model if saves_mean else state
                 self._models.save(saved, self.get_history(), is_common=is_common)
             yield Message({"kind": "saved", "step": step})

@@ -262,7 +262,9 @@ class SiteTransport:
         is_new = all(step < entry[0] or h != entry[1] for step, h in self._record.saved)
         if not is_new or site.history != self._history:
             return False
-        self._record.add_saved(site.instruction.step, site.history)
+        self._record.add_saved(
+            site.instruction.step, site.history, site.instruction.best_step
+        )
         self._record.write(self._run_dir)
         return True
 
@@ -285,6 +287,11 @@ class SiteTransport:
     def is_training(self) -> bool:
         """Whether a round is under way, as opposed to a wait for enough sites."""
         return any(site.history for site in self._members.values())
+
+    def list_absent(self) -> list[int]:
+        """Returns the sites that are neither training nor ready to."""
+        present = {site.guest.site for site in self._members.values()}
+        return [site for site in range(self._study.num_sites) if site not in present]
 
     def list_ended(self) -> list[Guest]:
         """Returns the sites that have saved the last step."""

@@ -92,6 +92,7 @@ def read_status(run_dir: Path) -> RunStatus:
         members: list[MemberStatus] = []
         reported_step = 0
         if type(num_ranks := info.get("members")) is int and num_ranks <= MAX_MEMBERS:
+            members = [MemberStatus(rank) for rank in range(num_ranks)]
             with contextlib.suppress(FileNotFoundError):
                 members, reported_step = read_members(run_dir, num_ranks)
     loss_records = [r for r in records if "loss" in r and is_number(r.get("seconds"))]

@@ -181,6 +181,11 @@ class Consortium:
             assert future.result(PATIENCE).metrics == result.metrics
         return result
 
+    def train_again(self):
+        """Like `train`, with sites that come only once the coordinator is back."""
+        self.coordinator.notes.clear()
+        return self.train()
+
     def simulate(self):
         session = open_session(load_text(self.text)[0], self.folder / "all")
         return run_session(session, self.folder / "all" / "run", NoProgress())

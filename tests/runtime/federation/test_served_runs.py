@@ -104,18 +104,24 @@ def test_a_longer_run_goes_on_from_the_sites_checkpoints(consortium):
     study = consortium(DILOCO, steps=8)
     study.train()
     study.text = write_scheme(DILOCO, steps=16)
-    futures = [
-        study.start(
-            lambda s=s: study.coordinator.wait_for("listening", 2) or study.join(s)
-        )
-        for s in range(2)
-    ]
-    result = study.serve()
-    assert [future.result(PATIENCE).steps for future in futures] == [16, 16]
+    result = study.train_again()
+    assert result.steps == 16
     study.assert_equal_to_simulation(result)
     study.text = write_scheme(DILOCO.replace("int8", "int4"), steps=24)
     with pytest.raises(SetupError, match="different scheme"):
         study.serve()
+
+
+@pytest.mark.slow
+def test_a_later_keep_chooses_among_the_checkpoints_that_the_sites_have(consortium):
+    rules = "evaluate = 4; checkpoint = 4"
+    study = consortium(DILOCO, train=rules)
+    study.train()
+    worst = "keep = best(metric = loss, better = higher)"
+    study.text = write_scheme(DILOCO, train=f"{rules}; {worst}")
+    result = study.train_again()
+    assert (result.steps, result.best_step) == (16, 12)
+    study.assert_all_have_the_model_of(study.run_dir)
 
 
 def read_state(run_dir):
