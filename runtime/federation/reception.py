@@ -21,6 +21,7 @@ from diamond.runtime.federation.expectations import (
     accept_any,
     check_finite,
 )
+from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.record import Record
 from diamond.runtime.islands.coordination import STARTUP_GRACE_SECONDS
@@ -41,7 +42,7 @@ class Guest:
         owed: What it may send next.
         awaits: SCAN or SUMMARY, while it waits for the other sites' values.
         saved: Its `[step, history]` pairs, or None until it is ready.
-        is_dropped: Whether what remains of its messages is ignored.
+        dropped_for: Why it was dropped, after which its messages are ignored.
     """
 
     connection: int
@@ -49,7 +50,7 @@ class Guest:
     owed: Expectations = field(default_factory=lambda: Expectations(_EXPECT_HELLO))
     awaits: str | None = None
     saved: list[list[Any]] | None = None
-    is_dropped: bool = False
+    dropped_for: LossReason = ""
 
 
 class Reception:
@@ -106,12 +107,14 @@ class Reception:
         connection, site, content = event
         if isinstance(content, LossReason):
             guest = self.guests.pop(connection, Guest(connection, site))
+            # A site that has failed may hang up before it is dropped.
+            reason = guest.dropped_for or content
             if guest.saved is not None:
-                return guest, content
-            self._note(f"site {site} {content}")
+                return guest, reason
+            self._note(f"site {site} {reason}")
             return None
         guest = self.guests[connection]
-        if guest.is_dropped:
+        if guest.dropped_for:
             return None
         try:
             check_finite(content.header, content.arrays)
@@ -126,13 +129,13 @@ class Reception:
 
     def drop(self, guest: Guest, reason: str) -> None:
         """Ends a connection. `reason` is a phrase to follow "site N"."""
-        guest.is_dropped = True
+        guest.dropped_for = clean_text(reason)
         self.hub.drop(guest.connection, reason)
 
     def list_ready(self) -> list[Guest]:
         """Returns the connections that have compiled their steps."""
         guests = list(self.guests.values())  # The hub's threads add to the dict.
-        return [g for g in guests if g.saved is not None and not g.is_dropped]
+        return [g for g in guests if g.saved is not None and not g.dropped_for]
 
     def _handle(self, guest: Guest, message: Message) -> bool:
         """Returns whether the message was one of those that precede training."""
