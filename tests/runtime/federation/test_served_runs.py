@@ -117,8 +117,9 @@ def test_a_later_keep_chooses_among_the_checkpoints_that_the_sites_have(consorti
     rules = "evaluate = 4; checkpoint = 4"
     study = consortium(DILOCO, train=rules)
     study.train()
-    worst = "keep = best(metric = loss, better = higher)"
-    study.text = write_scheme(DILOCO, train=f"{rules}; {worst}")
+    # Step 8 is the most accurate, and has been deleted.
+    best = "keep = best(metric = accuracy)"
+    study.text = write_scheme(DILOCO, train=f"{rules}; {best}")
     result = study.train_again()
     assert (result.steps, result.best_step) == (16, 12)
     study.assert_all_have_the_model_of(study.run_dir)
