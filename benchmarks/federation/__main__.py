@@ -53,8 +53,8 @@ def _parse(words: list[str]) -> argparse.Namespace:
     )
     commands = parser.add_subparsers(dest="what", required=True)
     add = commands.add_parser("thin", parents=[common]).add_argument
-    add("--pairs", type=int, default=4, help="turns with and without the limit")
-    add("--periods", type=int, default=4, help="measured in a turn, of 12 steps each")
+    add("--pairs", type=int, default=3, help="turns with and without the limit")
+    add("--periods", type=int, default=2, help="measured in a turn, of 12 steps each")
     add = commands.add_parser("faults", parents=[common]).add_argument
     add("--minutes", type=float, default=60)
     add("--every", type=float, default=300, help="mean seconds between faults")
