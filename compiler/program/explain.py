@@ -78,7 +78,7 @@ def explain(plan: Plan) -> str:
     for axis in plan.axes:
         if axis.examples or isinstance(axis.strategy, vocabulary.Features):
             title = f"data sent by each member of `{axis.name}` during training"
-            sections[title] = describe_egress(plan, axis)
+            sections[title] = _describe_egress(plan, axis)
     sections["memory per device"] = format_table(_tabulate_memory(plan))
     twin_rows = [[m.name, format_bytes(m.bytes)] for m in list_twin_memory(plan)]
     sections["memory per twin device, with overlap"] = format_table(twin_rows)
@@ -312,7 +312,7 @@ def format_ratio(sent_bytes: float, dense_bytes: float) -> str:
     return f"{sent_bytes / dense_bytes:.3g}"
 
 
-def describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
+def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
     """Itemizes the data that one member of `axis` sends over the entire run."""
     # The plan counts bytes per device, and a member may consist of many devices.
     num_devices = plan.num_devices // axis.size

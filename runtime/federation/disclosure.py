@@ -2,11 +2,12 @@
 
 from collections.abc import Sequence
 
-from diamond.compiler.program.explain import describe_egress
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.emit import emit_scheme
+from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.policy import describe_statistics
 
@@ -30,12 +31,17 @@ def describe_study(
         lines += _indent(_WITHOUT_PREVIEW)
         return "\n".join(lines)
     data, study = preview
-    plan = study.session.plan
     statistics = describe_statistics(scheme, data, has_digests=False)
-    lines += ["  once, and passed on to the other sites:", *_indent(statistics, 2)]
-    lines += ["  updates, which grow if other sites have more classes or categories:"]
-    lines += _indent(describe_egress(plan, plan.axes[0]), 2)
-    return "\n".join([*lines, "  besides:", *_indent(_describe_reports(study), 2)])
+    total = format_bytes(study.estimate_sent_bytes())
+    sections = {
+        "once, and passed on to the other sites": statistics,
+        f"in {study.num_steps:,} steps, about {total} with headers, or more if other "
+        "sites have more classes or categories": _describe_rounds(study),
+        "if this site is asked": _describe_requests(study),
+    }
+    for title, section in sections.items():
+        lines += [f"  {title}:", *_indent(section, 2)]
+    return "\n".join(lines)
 
 
 _WITHOUT_PREVIEW = (
@@ -46,24 +52,41 @@ _WITHOUT_PREVIEW = (
 )
 
 
-def _describe_reports(study: Study) -> list[str]:
-    ends = (s for s in range(1, study.num_steps + 1) if study.is_round_end(s))
-    evaluated = [step for step in ends if study.is_evaluated(step)]
-    model = format_bytes(count_bytes(study.replica_layouts))
-    lines = [
-        "the mean loss of each round",
-        "the sums of metrics over the held-out examples, "
-        + format_count(len(evaluated), "time"),
-    ]
+def _describe_rounds(study: Study) -> list[str]:
+    plan, lines = study.session.plan, []
+    axis = plan.axes[0].name
+    for exchange in plan.exchanges:
+        num_due = exchange.num_due(plan.steps)
+        if exchange.agreement.axis == axis and num_due:
+            tensors = format_count(len(exchange.leaves), "tensor")
+            codec = format_term(exchange.agreement.compression)
+            lines.append(
+                f"{exchange.subject} of {tensors}, with compression `{codec}`, "
+                + format_count(num_due, "time")
+            )
+    if any(axis in traffic.axes for traffic in plan.traffic):
+        lines.append(
+            "statistics of its batch, or the weight of its loss, at every step"
+        )
+    lines.append("the mean loss of each round")
+    evaluated = study.list_evaluated_steps()
+    if count_held_out(study.session.data):
+        times = format_count(len(evaluated), "time")
+        lines.append(f"the sums of metrics over its held-out examples, {times}")
     if num_replicas := sum(map(study.needs_mean, evaluated)):
         times = format_count(num_replicas, "time")
-        lines.append(f"this site's own parameters, uncompressed: {model}, {times}")
+        lines.append(f"its own parameters without compression, {times}")
+    return lines
+
+
+def _describe_requests(study: Study) -> list[str]:
+    model = format_bytes(count_bytes(study.replica_layouts))
     state = format_bytes(count_bytes(study.list_common_layouts(study.num_steps)))
-    owner = "this site's model" if num_replicas else "the common model"
+    owner = "its own" if study.needs_mean(study.num_steps) else "the common"
     return [
-        *lines,
-        f"{owner} with the exchange's state, for a site that returns: {state}",
-        f"the common model at the end, if this site is asked for it: {model}",
+        "rounds and evaluations again, after a rollback",
+        f"{owner} model with the exchange's state, for a site that returns: {state}",
+        f"the common model at the end: {model}",
     ]
 
 

@@ -16,22 +16,19 @@ from diamond.runtime.tasks.model_inputs import CALL
 _DECLINE = Message({"kind": protocol.DECLINE})
 
 
-def await_finish(link: Link, study: Study, models: ModelStore) -> Message:
-    """Returns the FINISH message after the last step, and sends the model if asked."""
-    message = link.receive()
-    if message.kind == protocol.SEND_MODEL:
-        step: Any = message.header.get("step")
+def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None:
+    """Says that the site has the model of `step`, and sends it if it is asked to."""
+    link.send(Message({"kind": protocol.HAS_MODEL}))
+    if link.receive().kind == protocol.SEND_MODEL:
         # Only the exchanges have shaped this model, so it tells the coordinator nothing
         # that it has not seen.
-        model = models.read_model(step) if protocol.is_count(step) else None
+        model = models.read_model(step)
         header = {"kind": protocol.MODEL, "inputs": _select_inputs(study)}
         try:
             link.send(Message(header, model) if model else _DECLINE)
         except QuotaError:
             link.send(_DECLINE)
-        message = link.receive()
-    require(message.kind == protocol.FINISH, "more after the last step")
-    return message
+        link.receive()
 
 
 def _select_inputs(study: Study) -> dict[str, Any]:
@@ -49,7 +46,8 @@ def obtain_model(
     Raises:
         RunError: If the coordinator has no model to give.
     """
-    require(is_result(finish.header), "the end of the run with a malformed result")
+    is_finish = finish.kind == protocol.FINISH and is_result(finish.header)
+    require(is_finish, "more after the last step")
     result = {key: finish.header[key] for key in RESULT_KEYS}
     step, history = get_model_step(result), finish.header.get("history")
     if (

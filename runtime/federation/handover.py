@@ -1,13 +1,12 @@
 """The end of a served run: the model comes to the coordinator, and goes to all sites.
 
-Sites that took the last step have it already. One that was late, away or invited since
+Sites that saved its step have it already. One that was late, away or invited since
 fetches it, also from a coordinator that is started again on the finished run.
 """
 
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 
-from diamond.runtime.failures import RunError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.model_store import ModelStore
@@ -18,10 +17,11 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.federation.transport import admit
 from diamond.runtime.islands.event_loop import POLL_SECONDS
 from diamond.runtime.islands.messages import READY, Message
-from diamond.runtime.islands.transports.interface import LossReason
 from diamond.runtime.run_layout import RunDirectory
 
-PATIENCE_SECONDS = 600.0  # for sites that are away at the end
+AWAY_SECONDS = 600.0  # that sites which are not connected are awaited
+# What a site is doing, besides the kind of the message whose answer it awaits.
+_TOLD, _UPLOADING = "told", "uploading"
 
 
 class Handover:
@@ -30,8 +30,8 @@ class Handover:
     Args:
         study: What was trained.
         reception: Checks and delivers the sites' messages.
+        record: Has the result, and receives who has the model.
         run: The coordinator's run directory.
-        should_stop: Returns whether the user has asked to leave.
         note: Receives messages for the user.
     """
 
@@ -39,97 +39,112 @@ class Handover:
         self,
         study: Study,
         reception: Reception,
+        record: Record,
         run: RunDirectory,
-        should_stop: Callable[[], bool],
         note: Callable[[str], None],
     ) -> None:
-        self._study, self._reception, self._run = study, reception, run
-        self._should_stop, self._note = should_stop, note
-        self._models = ModelStore(study, run, note)
-
-    def fetch_model(self, step: int, holders: Sequence[Guest]) -> None:
-        """Saves the model of `step`, or warns if the sites decline to send it.
-
-        Raises:
-            RunError: If the sites that have it are gone.
-        """
-        fields = {"inputs": lambda value: type(value) is dict}
-        model = Expected(protocol.MODEL, fields, self._study.replica_layouts)
-        has_declined = False
-        for guest in holders:
-            if guest not in self._reception.list_ready():
-                continue
-            guest.owed.expect_one_of(model, Expected(protocol.DECLINE))
-            message = Message({"kind": protocol.SEND_MODEL, "step": step})
-            self._reception.send(guest, message)
-            answer = self._await_answer(guest)
-            if answer is not None and answer.kind == protocol.MODEL:
-                self._models.write_model(step, answer.arrays, step)
-                own_inputs = self._study.session.inputs
-                self._run.write_inputs({**answer.header["inputs"], **own_inputs})
-                return
-            has_declined |= answer is not None
-        if not has_declined:
-            raise RunError(
-                "the sites were lost before one had sent the model; repeat the command"
-            )
-        self._note(
-            f"warning: the model of step {step:,} is not saved here: the sites that "
-            "are present lack it, or their policies have no room to send it"
-        )
-
-    def _await_answer(self, guest: Guest) -> Message | None:
-        while not self._should_stop():
-            if (event := self._receive()) and event[0] is guest:
-                return None if isinstance(event[1], LossReason) else event[1]
-        return None
-
-    def _receive(self) -> tuple[Guest, Message | LossReason] | None:
-        event = self._reception.receive(POLL_SECONDS)
-        if event and isinstance(event[1], Message) and event[1].kind == READY:
-            admit(self._study, self._reception, event[0], event[1])
-        return event
-
-    def distribute(
-        self, record: Record, list_sites: Callable[[], Collection[int]]
-    ) -> None:
-        """Tells the result to every site of `list_sites`, as long as they come."""
         assert record.result is not None
-        step = get_model_step(record.result)
-        finish = {"kind": protocol.FINISH, "history": record.find_history(step)}
-        finish |= {key: record.result[key] for key in RESULT_KEYS}
-        told: set[int] = set()
-        deadline, has_noted = time.monotonic() + PATIENCE_SECONDS, False
-        while not self._should_stop():
-            missing = sorted(set(list_sites()).difference(record.served))
-            names = f"site {', '.join(map(str, missing))}"
-            if self._reception.guests:
-                deadline = time.monotonic() + PATIENCE_SECONDS
-            elif not missing:
-                return
-            elif time.monotonic() > deadline:
-                self._note(
-                    f"the model has not reached {names}: serve it again for that"
-                )
-                return
-            elif not has_noted:
-                has_noted = True
-                self._note(f"training has ended; waiting to give the model to {names}")
-            for guest in self._reception.list_ready():
-                if guest.connection not in told:
-                    told.add(guest.connection)
-                    guest.owed.allow(Expected(protocol.SEND_MODEL))
-                    guest.owed.allow(Expected(protocol.BYE))
-                    self._reception.send(guest, Message(finish))
-            match self._receive():
-                case guest, Message({"kind": protocol.SEND_MODEL}):
-                    self._send_model(guest, step)
-                case guest, Message({"kind": protocol.BYE}):
-                    record.served = sorted({*record.served, guest.site})
-                    record.write(self._run.path)
-                    self._reception.send(guest, Message({"kind": protocol.BYE}))
+        self._study, self._reception, self._record = study, reception, record
+        self._run, self._note = run, note
+        self._models = ModelStore(study, run, note)
+        self._step = get_model_step(record.result)
+        finish = {key: record.result[key] for key in RESULT_KEYS}
+        finish |= {"kind": protocol.FINISH, "history": record.find_history(self._step)}
+        self._finish = Message(finish)
+        self._states: dict[int, str] = {}  # by connection
+        self._asked_at: dict[int, float] = {}
 
-    def _send_model(self, guest: Guest, step: int) -> None:
-        model = self._models.read_model(step)
-        kind = protocol.DECLINE if model is None else protocol.MODEL
-        self._reception.send(guest, Message({"kind": kind}, model or ()))
+    def run(
+        self,
+        list_sites: Callable[[], Collection[int]],
+        should_stop: Callable[[], bool],
+        patience: float,
+    ) -> None:
+        """Returns once all of `list_sites` have the model, or have stayed away.
+
+        A connected site is dropped if it owes an answer for `patience` seconds.
+        """
+        last_seen, has_noted, refused = time.monotonic(), False, set[int]()
+        while not should_stop():
+            missing = set(list_sites()) - {*self._record.served, *refused}
+            if self._reception.guests:
+                last_seen = time.monotonic()
+            elif not missing or time.monotonic() > last_seen + AWAY_SECONDS:
+                break
+            connected = {guest.site for guest in self._reception.list_ready()}
+            if not has_noted and (away := sorted(missing - connected)):
+                has_noted = True
+                names = ", ".join(map(str, away))
+                self._note(f"training has ended; waiting for site {names}, or Ctrl-C")
+            self._drop_hung_sites(patience)
+            refused |= self._answer_sites(missing)
+            self._receive()
+        if not self._record.has_model:
+            self._note(
+                f"warning: the model of step {self._step:,} is not saved here: the "
+                "sites that have it are away, or their policies have no room to send it"
+            )
+        if left := sorted(set(list_sites()).difference(self._record.served)):
+            names = ", ".join(map(str, left))
+            self._note(f"the model has not reached site {names}: serve again for that")
+
+    def _drop_hung_sites(self, patience: float) -> None:
+        now = time.monotonic()
+        for guest in list(self._reception.guests.values()):
+            asked_at = self._asked_at.setdefault(guest.connection, now)
+            is_waiting = self._states.get(guest.connection) in protocol.OFFERS
+            if now > asked_at + patience and not (is_waiting or guest.dropped_for):
+                self._reception.drop(guest, protocol.describe_silence(patience))
+
+    def _answer_sites(self, missing: set[int]) -> set[int]:
+        """Answers whom it can, and returns the sites that will get no model."""
+        by_state: dict[str | None, list[Guest]] = {}
+        for guest in self._reception.list_ready():
+            by_state.setdefault(self._states.get(guest.connection), []).append(guest)
+        holders, askers = (by_state.get(kind, []) for kind in protocol.OFFERS)
+        for guest in by_state.get(None, []):
+            for kind in protocol.OFFERS:  # A late site may also have more on its way.
+                guest.owed.allow(Expected(kind))
+            self._send(guest, self._finish)
+        if self._record.has_model:
+            for guest in holders:
+                self._dismiss(guest)
+            for guest in askers:
+                model = self._models.read_model(self._step) or ()
+                self._send(guest, Message({"kind": protocol.MODEL}, model))
+        elif holders and _UPLOADING not in by_state:
+            fields = {"inputs": lambda value: type(value) is dict}
+            upload = Expected(protocol.MODEL, fields, self._study.replica_layouts)
+            holders[0].owed.expect_one_of(upload, Expected(protocol.DECLINE))
+            self._send(holders[0], Message({"kind": protocol.SEND_MODEL}), _UPLOADING)
+        elif missing <= {guest.site for guest in askers}:  # Nobody else can bring it.
+            for guest in askers:
+                self._send(guest, Message({"kind": protocol.DECLINE}))
+            return {guest.site for guest in askers}
+        return set()
+
+    def _send(self, guest: Guest, message: Message, state: str = _TOLD) -> None:
+        self._states[guest.connection] = state
+        self._asked_at[guest.connection] = time.monotonic()
+        self._reception.send(guest, message)
+
+    def _dismiss(self, guest: Guest) -> None:
+        self._record.served = sorted({*self._record.served, guest.site})
+        self._record.write(self._run.path)
+        self._send(guest, Message({"kind": protocol.BYE}))
+
+    def _receive(self) -> None:
+        match self._reception.receive(POLL_SECONDS):
+            case guest, Message() as ready if ready.kind == READY:
+                admit(self._study, self._reception, guest, ready)
+            case guest, Message({"kind": kind}) if kind in protocol.OFFERS:
+                self._states[guest.connection] = kind
+            case guest, Message({"kind": protocol.MODEL, "inputs": inputs}, model):
+                self._models.write_model(self._step, model, self._step)
+                self._run.write_inputs({**inputs, **self._study.session.inputs})
+                self._record.has_model = True
+                self._dismiss(guest)
+            case guest, Message({"kind": protocol.DECLINE}):
+                self._dismiss(guest)
+            case guest, str(reason) if guest.site not in self._record.served:
+                self._note(f"site {guest.site} {reason}")

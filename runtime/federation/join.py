@@ -26,7 +26,7 @@ from diamond.runtime.federation.network.site import Identity, connect, enroll
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
 from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.federation.relay import PiecewiseLink
-from diamond.runtime.federation.results import decode_result
+from diamond.runtime.federation.results import decode_result, get_model_step
 from diamond.runtime.federation.site_duties import SiteDuties
 from diamond.runtime.federation.site_file import read_site_file
 from diamond.runtime.federation.site_progress import ProgressLink
@@ -91,6 +91,7 @@ def join_study(
             identity = enroll(invitation, run.path)
         except ConnectionError as error:
             raise SetupError(str(error)) from error
+        progress.note(f"this is site {identity.site} of `{name}`")
         site = _Site(identity, run, options, progress, stack)
         result = site.attend_until_finished()
         return decode_result(result, run), site.meter.num_bytes
@@ -178,7 +179,7 @@ class _Site:
         try:
             with explain_out_of_memory(lambda: study.session.plan):
                 RoundMember(self._duties, study.island, watched).run()
-            finish = farewell.await_finish(link, study, self._models)
+            finish = link.receive()
         except FinishedError as finished:
             [finish] = finished.args
         self._progress.stop()
@@ -188,8 +189,8 @@ class _Site:
             self._log.write_evaluation(step, metrics)
         self._file.result = result
         self._file.write(self._run.path)
-        link.send(Message({"kind": protocol.BYE}))
-        link.receive()
+        with contextlib.suppress(QuotaError):
+            farewell.offer_model(link, get_model_step(result), study, self._models)
         return result
 
     def _check_offer(self, offer: Message) -> None:
@@ -230,7 +231,7 @@ class _Site:
 
         def ask_consent(preview: Preview) -> None:
             if preview is not None:
-                setup.check_bytes(preview[1])
+                setup.check_plan(preview[1])
             text = describe_study(scheme, site, self._identity.address, preview)
             options.ask_consent(text, self._file.accepted == _digest(self._text))
             self._file.accepted = _digest(self._text)
@@ -238,7 +239,7 @@ class _Site:
             note("waiting for the other sites to describe their data")
 
         study = setup.open_study(link, ask_consent)
-        setup.check_bytes(study)
+        setup.check_plan(study)
         self._models = ModelStore(study, self._run, note)
         self._models.recover()
         self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)

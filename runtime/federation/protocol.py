@@ -5,10 +5,10 @@
     SCAN            GATHERED, with every site's column statistics (only for tables)
     SUMMARY         GATHERED, with every site's counts and shapes
     READY           instructions, as in `islands/rounds/protocol.py`
-    "end"           SEND_MODEL to one site, which answers MODEL or DECLINE
-                    FINISH to all, with the result
-    SEND_MODEL      MODEL or DECLINE, for a site that lacks the result's checkpoint
-    BYE             BYE
+    "end"           FINISH, with the result
+    SEND_MODEL      MODEL or DECLINE, to a site that lacks the result's checkpoint
+    HAS_MODEL       BYE, or SEND_MODEL if the coordinator lacks it
+    MODEL, DECLINE  BYE
 
 A site that connects again goes from HELLO to READY. FINISH may come at any time after
 READY, and a site may end with FAIL at any time.
@@ -34,7 +34,8 @@ from diamond.runtime.failures import (
 HELLO, SCHEME = "hello", "scheme"
 SCAN, SUMMARY, GATHERED = "scan", "summary", "gathered"
 SUMS = "sums"
-SEND_MODEL, MODEL, DECLINE = "send model", "model", "decline"
+HAS_MODEL, SEND_MODEL = OFFERS = "has model", "send model"
+MODEL, DECLINE = "model", "decline"
 FINISH, BYE, FAIL = "finish", "bye", "fail"
 
 
@@ -69,6 +70,11 @@ FAILURES: dict[str, tuple[Any, str]] = {
 def classify_failure(error: BaseException) -> str:
     """Returns the first key of `FAILURES` that applies."""
     return next(key for key, (cls, _) in FAILURES.items() if isinstance(error, cls))
+
+
+def describe_silence(patience: float) -> str:
+    """Returns why a site is dropped that is connected, but hangs."""
+    return f"has not answered for {patience:g} s (see --patience of `serve`)"
 
 
 def read_version() -> str:

@@ -4,7 +4,9 @@ The coordinator has no data, so it can only plan once the sites have described t
 The first descriptions are final: a site that comes later gets the same answers.
 """
 
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -90,12 +92,16 @@ class Reception:
         self._deadlines: dict[str, float] = {}
         self._answers = dict(record.gathered)
         self.guests: dict[int, Guest] = {}
+        self._lock, self._closed = threading.Lock(), deque[int](maxlen=1024)
 
     def check(
         self, connection: int, site: int, header: dict[str, Any], layouts: Layouts
     ) -> None:
         """The hub's `CheckFn`."""
-        guest = self.guests.setdefault(connection, Guest(connection, site))
+        with self._lock:
+            if connection in self._closed:  # Its loss has overtaken this thread.
+                raise ValueError("is gone")
+            guest = self.guests.setdefault(connection, Guest(connection, site))
         guest.owed.check(header, layouts)
 
     def receive(self, timeout: float) -> tuple[Guest, Message | LossReason] | None:
@@ -106,7 +112,11 @@ class Reception:
             return None
         connection, site, content = event
         if isinstance(content, LossReason):
-            guest = self.guests.pop(connection, Guest(connection, site))
+            with self._lock:
+                self._closed.append(connection)
+                guest = self.guests.pop(connection, Guest(connection, site))
+            if guest.awaits:  # Its description must not be the standard for others.
+                self._values[guest.awaits].pop(site, None)
             # A site that has failed may hang up before it is dropped.
             reason = guest.dropped_for or content
             if guest.saved is not None:

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from diamond.runtime import files
-from diamond.runtime.checkpoints.store import MAX_TO_KEEP
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
+from diamond.runtime.run_layout import MAX_TO_KEEP
 from diamond.runtime.untrusted_json import parse_json
 
 RECORD_FILE = "sites/record.json"
@@ -31,6 +31,7 @@ class Record:
         meta: Result of `describe_run`, once the run is planned.
         saved: `[step, history]` of the checkpoints at the sites, oldest first.
         result: The run's result as JSON, once `scheme` is trained to its end.
+        has_model: Whether the coordinator has the model of `result`.
         served: The sites that have the model of `result`.
     """
 
@@ -40,6 +41,7 @@ class Record:
     meta: dict[str, Any] = field(default_factory=dict)
     saved: list[list[Any]] = field(default_factory=list)
     result: dict[str, Any] | None = None
+    has_model: bool = False
     served: list[int] = field(default_factory=list)
 
     def add_saved(self, step: int, history: str, best_step: int | None) -> None:

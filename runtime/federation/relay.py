@@ -94,7 +94,8 @@ class Relay:
             The pieces to send now and, after the member's last piece, its contribution
             for the `RoundCoordinator`.
         """
-        upload = self._uploads[member]
+        if (upload := self._uploads.get(member)) is None:  # It has not awaited a state.
+            return [], None
         pieces, given = upload.pieces, upload.instruction
         index = len(upload.received)
         upload.received.append(piece.arrays)

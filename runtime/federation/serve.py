@@ -25,7 +25,6 @@ from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.results import (
     decode_result,
     encode_result,
-    get_model_step,
 )
 from diamond.runtime.federation.study import (
     Study,
@@ -112,10 +111,10 @@ def serve_sites(
             )
         )
         signals = stack.enter_context(record_stop_signals())
-        progress.note(
-            f"listening on {options.listen} for {num_sites} sites; invite each with "
-            f"`diamondc invite {options.run_dir} --site N`"
-        )
+        advice = f"invite each with `diamondc invite {options.run_dir} --site N`"
+        if record.saved:
+            advice = f"{min_sites} of them resume after a minute's wait for the others"
+        progress.note(f"listening on {options.listen} for {num_sites} sites; {advice}")
         if not record.gathered:
             run.write_info(scheme.name, num_members=num_sites)
         while not record.gathered:
@@ -123,7 +122,6 @@ def serve_sites(
                 raise RunInterruptedError("stopped before the first step", signals[0])
             reception.receive(POLL_SECONDS)
         study = study or _plan(scheme, record, options, progress)
-        handover = Handover(study, reception, run, lambda: bool(signals), progress.note)
         if record.result is None:
             transport = SiteTransport(
                 study,
@@ -131,6 +129,7 @@ def serve_sites(
                 record,
                 run.path,
                 num_to_start,
+                min_sites,
                 options.patience,
                 progress.note,
             )
@@ -138,10 +137,13 @@ def serve_sites(
             result = _train(
                 study, transport, record, run, min_sites, signals, options, progress
             )
-            handover.fetch_model(get_model_step(result), transport.list_ended())
-            record.result, record.served = result, []
+            record.result, record.has_model, record.served = result, False, []
             record.write(run.path)
-        handover.distribute(record, lambda: authority.list_admitted().values())
+        Handover(study, reception, record, run, progress.note).run(
+            lambda: authority.list_admitted().values(),
+            lambda: bool(signals),
+            options.patience,
+        )
     return study, decode_result(record.result, run)
 
 

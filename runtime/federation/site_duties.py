@@ -106,7 +106,7 @@ class SiteDuties:
         if instruction.saves:
             # The site's own replica resumes exactly, but only the mean can be a result.
             may_be_result = (
-                instruction.ends_run or scheme.train.keep or scheme.train.stop
+                step >= self._study.num_steps or scheme.train.keep or scheme.train.stop
             )
             saves_mean = bool(mean and may_be_result)
             is_common = saves_mean or replicas_agree_after(scheme, step)

@@ -2,10 +2,13 @@
 
 import contextlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.legality.finding import raise_findings
+from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.vocabulary import Policy, Scheme, Table
 from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.runtime.data import Dataset
@@ -17,7 +20,6 @@ from diamond.runtime.federation.guard import require
 from diamond.runtime.federation.study import Study, plan_study
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
-from diamond.runtime.training.daily_limit import enforce_policy
 
 Preview = tuple[Dataset, Study] | None
 
@@ -108,11 +110,25 @@ class SiteSetup:
     def _plan(self, data: Dataset, note: LogFn) -> Study:
         return plan_study(self.scheme, self.root, data, note, is_traced=False)
 
-    def check_bytes(self, study: Study) -> None:
-        """Raises `InvalidSchemeError` if the run would send more than is allowed."""
-        session = study.session
-        for ledger, policy in self.policies.items():
-            enforce_policy(session.scheme, session.plan, policy, ledger, evaluates=True)
+    def check_plan(self, study: Study) -> None:
+        """Holds what only a plan tells against the policies: epochs, and bytes.
+
+        Raises:
+            LegalityError: If a duration that was given in epochs violates a policy.
+            InvalidSchemeError: If the run would send more than one allows.
+        """
+        for policy in self.policies.values():
+            findings = check_policy(replace(study.session.scheme, policy=policy))
+            raise_findings(replace(finding, labels=()) for finding in findings)
+            if policy.bytes is not None and (
+                (total := study.estimate_sent_bytes()) > policy.bytes
+            ):
+                raise InvalidSchemeError(
+                    f"{format_bytes(total)} would leave this site in "
+                    f"{study.num_steps:,} steps, and its policy allows "
+                    f"{format_bytes(policy.bytes)}: raise `bytes`, or ask for fewer "
+                    "exchanges or a smaller codec"
+                )
 
     def _gather(self, link: Link, kind: str, value: Any) -> list[Any]:
         link.send(Message({"kind": kind, "value": value}))

@@ -25,6 +25,7 @@ from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
+from diamond.runtime.federation.link_bytes import estimate_link_bytes
 from diamond.runtime.islands.messages import Layouts
 from diamond.runtime.islands.rounds.state_transfer import (
     find_private_names,
@@ -132,6 +133,18 @@ class Study:
         """Returns whether the sites send their replicas after `step` steps."""
         scheme = self.session.scheme
         return self.is_evaluated(step) and not replicas_agree_after(scheme, step)
+
+    def list_evaluated_steps(self) -> list[int]:
+        """Returns the steps after which the sites evaluate."""
+        ends = (s for s in range(1, self.num_steps + 1) if self.is_round_end(s))
+        return [step for step in ends if self.is_evaluated(step)]
+
+    def estimate_sent_bytes(self) -> float:
+        """Returns what a site sends in the rounds of an undisturbed run."""
+        link = estimate_link_bytes(self.session.scheme, self.session.plan)
+        num_replicas = sum(map(self.needs_mean, self.list_evaluated_steps()))
+        in_rounds = link.step.sent * self.num_steps if link else 0.0
+        return in_rounds + num_replicas * count_bytes(self.replica_layouts)
 
     def init(self) -> State:
         """Returns the initial state of a site."""

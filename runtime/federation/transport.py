@@ -25,6 +25,7 @@ from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.relay import Relay
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Message
+from diamond.runtime.islands.rounds import protocol as rounds
 from diamond.runtime.islands.rounds.protocol import (
     Instruction,
     decode_instruction,
@@ -47,7 +48,7 @@ class _Member:
     batches: deque[Pieces] = field(default_factory=deque)  # each awaits "results"
     evaluates_at: int | None = None
     has_ended: bool = False
-    asked_at: float = math.inf  # infinite while it waits for another site's state
+    asked_at: float = math.inf  # infinite while it owes nothing
 
 
 def admit(study: Study, reception: Reception, guest: Guest, ready: Message) -> bool:
@@ -75,6 +76,7 @@ class SiteTransport:
         record: Says which checkpoints count, and receives new ones.
         run_dir: Where `record` is saved.
         num_to_start: Sites with which the run may take its first step.
+        min_sites: Sites with which it goes on.
         patience: Seconds after which a site that owes an answer is dropped.
         note: Receives messages for the user.
     """
@@ -86,12 +88,13 @@ class SiteTransport:
         record: Record,
         run_dir: Path,
         num_to_start: int,
+        min_sites: int,
         patience: float,
         note: Callable[[str], None],
     ) -> None:
         self._study, self._reception, self._note = study, reception, note
         self._record, self._run_dir, self._num_to_start = record, run_dir, num_to_start
-        self._patience = patience
+        self._min_sites, self._patience = min_sites, patience
         self._expectations = RoundExpectations(study)
         self._relay = Relay()
         self._members: dict[int, _Member] = {}
@@ -124,7 +127,10 @@ class SiteTransport:
         entry = [step, self._record.find_history(step)]
         holders = [m for m in ready if entry in (self._members[m].guest.saved or [])]
         if not holders:
-            self._note(f"waiting for a site that has the checkpoint of step {step:,}")
+            self._note(
+                f"waiting for a site that has the checkpoint of step {step:,}; if all "
+                "have lost it, start anew in another directory with --out"
+            )
         return holders
 
     def send(self, member: int, message: Message) -> None:
@@ -211,10 +217,11 @@ class SiteTransport:
     def _drop_hung_sites(self) -> None:
         # Heartbeats come from a thread of their own, and miss a hung device or disk.
         for site in self._members.values():
-            if self.now() > site.asked_at + self._patience and site.guest.owed:
+            if self.now() > site.asked_at + self._patience:
                 site.asked_at = math.inf
-                reason = f"has not answered for {self._patience:g} s (see --patience)"
-                self._reception.drop(site.guest, reason)
+                self._reception.drop(
+                    site.guest, protocol.describe_silence(self._patience)
+                )
 
     def _translate(self, member: int, guest: Guest, message: Message) -> None:
         if message.kind == READY:
@@ -225,6 +232,8 @@ class SiteTransport:
                 self._deliveries.append((member, Message({"kind": READY})))
             return
         site, header = self._members[member], message.header
+        if not guest.owed:
+            site.asked_at = math.inf
         if message.kind == PIECE:
             replies, contribution = self._relay.add(member, message)
             for recipient, reply in replies:
@@ -245,6 +254,9 @@ class SiteTransport:
                     self._reception.drop(guest, "sent sums that no examples can have")
                     return
                 self._sums.setdefault(header["step"], {})[guest.site] = sums
+                return
+            case rounds.SHARE_STATE if message.arrays[0] != site.instruction.step:
+                self._reception.drop(guest, "sent the state of another step")
                 return
             case "saved":
                 if not self._record_checkpoint(site):
@@ -273,6 +285,9 @@ class SiteTransport:
         owed = {site.evaluates_at for site in self._members.values()}
         for step in sorted(self._sums.keys() - owed):
             sums = self._sums.pop(step)
+            # Too few sites roll the run back, and their figure must not decide `keep`.
+            if len(sums) < self._min_sites and step < self._study.num_steps:
+                continue
             by_site = [sums.get(s, Sums({}, 0)) for s in range(self._study.num_sites)]
             overall, sites = average_sums(self._study.session.task, by_site)
             header = {"kind": "measured", "step": step, "metrics": overall}
@@ -292,7 +307,3 @@ class SiteTransport:
         """Returns the sites that are neither training nor ready to."""
         present = {site.guest.site for site in self._members.values()}
         return [site for site in range(self._study.num_sites) if site not in present]
-
-    def list_ended(self) -> list[Guest]:
-        """Returns the sites that have saved the last step."""
-        return [site.guest for site in self._members.values() if site.has_ended]

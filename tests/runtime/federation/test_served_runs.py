@@ -10,13 +10,16 @@ import pytest
 from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.federation import join
+from diamond.runtime.federation import join, reception
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.islands.rounds import coordinator
 from tests.helpers.studies import (
     PATIENCE,
     Consortium,
+    KilledError,
     kill,
     run_in_background,
     write_scheme,
@@ -151,6 +154,38 @@ def test_a_site_rejoins_with_the_common_state_and_no_optimizer(
     assert len(state.arrays) == len(common)
 
 
+@pytest.mark.slow
+def test_the_best_model_comes_from_a_site_that_is_away_at_the_end(
+    consortium, monkeypatch
+):
+    for module in (coordinator, reception):
+        monkeypatch.setattr(module, "STARTUP_GRACE_SECONDS", 0.1)
+    # Step 8 has the lowest loss, and site 1 joins only after it.
+    rules = "evaluate = 4; keep = best"
+    study = consortium(DILOCO, train=rules)
+
+    def leave_and_return():
+        study.sites[0].at[8] = lambda: (
+            study.coordinator.wait_for("site 1 is ready"),
+            study.sites[0].at.update({16: kill}),
+        )
+        with pytest.raises(KilledError):
+            study.join(0)
+        study.coordinator.wait_for("training has ended; waiting for site 0")
+        return study.join(0)
+
+    def come_late():
+        study.coordinator.wait_for("step 4: held-out")
+        return study.join(1)
+
+    futures = [study.start(leave_and_return), study.start(come_late)]
+    assert study.serve(min_sites=1).best_step == 8
+    assert [future.result(PATIENCE).best_step for future in futures] == [8, 8]
+    early, late = (read_run(study.site_dir(s)).read_preprocessing() for s in range(2))
+    assert early == late
+    study.assert_all_have_the_model_of(study.site_dir(0))
+
+
 def poison(message):
     arrays = [x * np.nan if x.dtype.kind == "f" else x for x in message.arrays]
     return replace(message, arrays=arrays)
@@ -177,7 +212,7 @@ def test_a_site_that_sends_nonsense_is_dropped_and_gets_the_model_later(
         with pytest.raises(RefusedError, match=reason):
             study.join(1)
         liars.clear()
-        study.coordinator.wait_for("waiting to give the model to site 1")
+        study.coordinator.wait_for("training has ended; waiting for site 1")
         return study.join(1)
 
     futures = [*study.start_sites(sites=(0, 2)), study.start(lie_and_return)]
