@@ -20,18 +20,22 @@ from diamond.runtime.training.session import open_session
 from tests.helpers.hubs import TIMEOUT, find_closed_port
 
 PATIENCE = 10 * TIMEOUT  # Only a failing test waits for it.
+MLP = "mlp { width = 8; layers = 1 }"
 TABLE = """table {
   files = "site{site}.csv"; inputs = [age, dose]; categories = [ward]; target = sick
   scale = standard; batch = 24; partition = files
 }"""
 
 
-def write_scheme(clauses, *, sites=2, train="", steps=16, data=TABLE, inner=""):
+def write_scheme(
+    clauses, *, sites=2, train="", steps=16, data=TABLE, model=MLP, chips=""
+):
     return f"""
-        model mlp {{ width = 8; layers = 1 }}
+        model {model}
         data {data}
         train {{ optimizer = adam(lr = 0.03); steps = {steps}; {train} }}
-        mesh {{ site = {sites}; {inner} }}
+        mesh {{ site = {sites}; {"chip = 2" if chips else ""} }}
+        {chips}
         replicas over site {{ {clauses} }}
     """
 

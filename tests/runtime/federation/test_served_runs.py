@@ -16,6 +16,7 @@ from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.islands.rounds import coordinator
+from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import (
     PATIENCE,
     Consortium,
@@ -27,6 +28,12 @@ from tests.helpers.studies import (
 
 DILOCO = "consistency = local(every = 4, outer = nesterov); compression = int8"
 STREAMING = "consistency = local(every = 4, fragments = 2, delay = 1, progress = keep)"
+LORA = {
+    "model": "transformer { layers = 1; width = 16; heads = 2; context = 8 }",
+    "data": "text { batch = 6 }",
+    "train": "adapt = lora(rank = 2)",
+}
+INNER = "replicas over chip { consistency = local(every = 2) }"
 STRICT = Policy(every=4, compression=(Int8(),), columns=("age", "dose", "ward", "sick"))
 
 
@@ -70,6 +77,7 @@ def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkey
         (f"{STREAMING}; compression = sign", {"sites": 3, "train": "evaluate = 8"}),
         ("compression = topk(density = 0.2)", {}),
         ("consistency = pipelined", {}),
+        (DILOCO, {"chips": "parallelism { zero over chip }"}),
         ("consistency = local(every = 5, correction = scaffold)", {}),
         ("centralization = gossip", {"sites": 4}),
         (DILOCO, {"data": "digits { batch = 24 }"}),
@@ -79,6 +87,14 @@ def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkey
 )
 def test_other_schemes_equal_their_simulation(consortium, clauses, settings):
     study = consortium(clauses, **settings)
+    study.assert_equal_to_simulation(study.train())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+def test_adapters_equal_their_simulation(consortium):
+    # In fp32, Adam at this rate amplifies the last bits of attention to 1e-4.
+    study = consortium(DILOCO, **LORA | {"train": f"{LORA['train']}; precision = fp64"})
     study.assert_equal_to_simulation(study.train())
 
 
@@ -184,6 +200,17 @@ def test_the_best_model_comes_from_a_site_that_is_away_at_the_end(
     early, late = (read_run(study.site_dir(s)).read_preprocessing() for s in range(2))
     assert early == late
     study.assert_all_have_the_model_of(study.site_dir(0))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{"chips": INNER}, LORA])
+def test_meshes_and_adapters_rejoin_too(consortium, settings):
+    study = consortium(DILOCO, sites=3, steps=24, **settings)
+    study.sites[2].at[8] = kill
+    study.sites[0].at[12] = lambda: study.coordinator.wait_for("site 2 is ready", 2)
+    study.train()
+    assert study.coordinator.count("site 2 rejoined") == 1
+    study.assert_all_have_the_model_of(study.run_dir)
 
 
 def poison(message):
