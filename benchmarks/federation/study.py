@@ -145,11 +145,12 @@ class Study:
             return []
         return [event for event in read_events(run) if event["event"] in kinds]
 
-    def wait_for_step(self, step: int) -> Event:
+    def wait_for_step(self, step: int, since: float = 0.0) -> Event:
         """Waits for a round that reaches a step, and returns the first such one."""
 
         def find_rounds() -> list[Event]:
-            return [each for each in self.read_events("met") if each["step"] >= step]
+            rounds = self.read_events("met")
+            return [x for x in rounds if x["step"] >= step and x["time"] >= since]
 
         self.wait_until(find_rounds, f"step {step}")
         return find_rounds()[0]

@@ -1,11 +1,12 @@
 """The frontier's `thin` at four sites: what 2 Mbit/s and 100 ms cost, and the bytes.
 
 In one run, the sites' links are limited and freed by turns, so that a change in the
-machine's speed affects both alike. After each change, one period of the scheme is not
-measured. No checkpoint falls into the measurement.
+machine's speed affects both alike. Each turn restarts the coordinator and the training,
+and its first period is not measured. No checkpoint falls into the measurement.
 """
 
 import json
+import time
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -37,15 +38,18 @@ def measure(disks: Path, num_pairs: int, num_periods: int, sets: list[str]) -> b
     options = tuple(f"--set={each}" for each in ("train.checkpoint=1200", *sets))
     with open_study(disks, NUM_SITES) as study:
         study.start(THIN.read_text(), POLICY, serve=options)
-        step = study.wait_for_step(PERIOD)["step"]  # all is compiled by then
+        study.wait_for_step(1)  # all is compiled by then
         pairs = []
         for _ in range(num_pairs):
             pair = []
             for is_thin in (True, False):
+                study.coordinator.kill()
                 for site in study.sites:
                     site.throttle(is_thin)
-                pair.append(_measure_stretch(study, step + PERIOD, num_periods))
-                step += PERIOD + pair[-1].num_steps
+                # TCP's BBR keeps the shortest round trip that it has seen, and then
+                # crawls on the longer link. So each turn needs new connections.
+                study.coordinator.restart()
+                pair.append(_measure_stretch(study, num_periods))
             thin, free = pair
             pairs.append((thin, free))
             print(
@@ -66,10 +70,11 @@ def measure(disks: Path, num_pairs: int, num_periods: int, sets: list[str]) -> b
     return all(verdicts)
 
 
-def _measure_stretch(study: Study, start: int, num_periods: int) -> Stretch:
-    first = study.wait_for_step(start)
+def _measure_stretch(study: Study, num_periods: int) -> Stretch:
+    since = time.time()
+    first = study.wait_for_step(PERIOD, since)
     before = [site.host.traffic() for site in study.sites]
-    last = study.wait_for_step(first["step"] + num_periods * PERIOD)
+    last = study.wait_for_step(first["step"] + num_periods * PERIOD, since)
     after = [site.host.traffic() for site in study.sites]
     assert not study.read_events("lost"), "a site was lost"
     traffic = [b - a for a, b in zip(before, after, strict=True)]
