@@ -2,6 +2,8 @@
 
 import ast
 import functools
+import subprocess
+import sys
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -182,3 +184,16 @@ def test_the_language_imports_nothing_heavy():
 def test_every_term_that_is_built_is_at_hand_in_python(family):
     for row in FAMILIES[family]:
         assert not row.is_implemented or hasattr(diamond, row.term.__name__), row
+
+
+def test_training_and_serving_need_no_extra_but_their_own():
+    program = """
+import sys
+extras = "PIL", "pyarrow", "tokenizers", "grpc", "cryptography"
+sys.modules.update(dict.fromkeys(extras))
+import diamond.runtime.training.run, diamond.runtime.islands.launch
+import diamond.runtime.cli.explain, diamond.runtime.federation.link_bytes
+del sys.modules["grpc"], sys.modules["cryptography"]
+import diamond.runtime.federation.serve, diamond.runtime.federation.join
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -42,7 +42,7 @@ from diamond.runtime.data.dataset import (
     concat_batches,
     no_log,
 )
-from diamond.runtime.data.image_folders import list_images
+from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
 from diamond.runtime.data.sampling import Integers, make_fast_permutation
 from diamond.runtime.data.site_summaries import shares_class_counts
@@ -159,6 +159,8 @@ class DataLimits:
             if not isinstance(name, str):
                 continue
             if isinstance(config, Images):
+                with explain_missing_library("images", "Pillow"):
+                    from diamond.runtime.data.image_folders import list_images
                 paths += list_images(self.root, name, no_log)[0]
             elif isinstance(config, Text) and setting == "files":
                 skips_hidden = not format_1.is_active()
