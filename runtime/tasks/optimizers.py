@@ -20,7 +20,7 @@ from optax import contrib
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Signature
 from diamond.dsl.vocabulary.training import Call
-from diamond.runtime.tasks.muon import format_path, make_matrix_finder
+from diamond.runtime.tasks.muon.matrices import format_path, make_matrix_finder
 
 
 # Returning the same function objects lets JAX reuse its tracing and compilation caches.

@@ -62,7 +62,7 @@ from diamond.runtime.processes.peers import (
 )
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
-from diamond.runtime.tasks.muon import describe_muon
+from diamond.runtime.tasks.muon.matrices import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.loading import began_in_format_1, build_task, load_data
