@@ -20,7 +20,8 @@ from optax import contrib
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Signature
 from diamond.dsl.vocabulary.training import Call
-from diamond.runtime.tasks.muon.matrices import format_path, make_matrix_finder
+from diamond.runtime.tasks.muon.matrices import format_path
+from diamond.runtime.tasks.muon.optimizer import muon
 
 
 # Returning the same function objects lets JAX reuse its tracing and compilation caches.
@@ -59,8 +60,7 @@ def build_optimizer_for(
     optimizer = build_optimizer(call, total_steps)
     if call.name != "muon":
         return optimizer
-    matrices = {"muon_weight_dimension_numbers": make_matrix_finder(dims)}
-    return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, **matrices)
+    return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, dims=dims)
 
 
 def build_schedule(call: Call, total_steps: int) -> optax.Schedule:
@@ -190,6 +190,8 @@ def _call_factory(
     try:
         if signature.module == "diamond":
             return SHORTHAND_SCHEDULES[call.name](**arguments, total_steps=total_steps)
+        if call.name == "muon":
+            return muon(**arguments, **extras)
         module = contrib if signature.module == "optax.contrib" else optax
         return getattr(module, call.name)(**arguments, **extras)
     except (TypeError, ValueError) as error:

@@ -1,0 +1,1 @@
+"""Muon: which parameters it gets, the optimizer, and its orthogonalization."""
