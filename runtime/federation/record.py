@@ -5,16 +5,13 @@ step that the others have since trained again. Each start of training therefore 
 random *history*, and a checkpoint counts only with the history that is recorded here.
 """
 
-import json
 import secrets
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime import files
-from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
+from diamond.runtime.federation.state_files import read_state, write_state
 from diamond.runtime.run_layout import MAX_TO_KEEP
-from diamond.runtime.untrusted_json import parse_json
 
 RECORD_FILE = "sites/record.json"
 MAX_BYTES = 2**28
@@ -56,11 +53,7 @@ class Record:
 
     def write(self, run_dir: Path) -> None:
         """Saves the record, or raises `SetupError`."""
-        path = run_dir / RECORD_FILE
-        with wrap_os_errors(f"{path} cannot be written"):
-            files.write_atomic(
-                path.parent, path.name, json.dumps(asdict(self)).encode()
-            )
+        write_state(run_dir, RECORD_FILE, self)
 
 
 def read_record(run_dir: Path) -> Record:
@@ -69,12 +62,5 @@ def read_record(run_dir: Path) -> Record:
     Raises:
         SetupError: If the file is damaged.
     """
-    try:
-        return Record(**parse_json(files.read_regular(run_dir, RECORD_FILE, MAX_BYTES)))
-    except FileNotFoundError:
-        return Record()
-    except (OSError, ValueError, TypeError) as error:
-        raise SetupError(
-            f"{run_dir / RECORD_FILE} cannot be read: {format_reason(error)}; restore "
-            "it from a backup, or start anew in another directory with --out"
-        ) from error
+    remedy = "restore it from a backup, or start anew in another directory with --out"
+    return read_state(run_dir, RECORD_FILE, Record, max_bytes=MAX_BYTES, remedy=remedy)

@@ -1,13 +1,11 @@
 """What a site remembers across restarts, in `site.json` of its run directory."""
 
-import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime import files
-from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
-from diamond.runtime.untrusted_json import check_type, parse_json
+from diamond.runtime.federation.state_files import read_state, write_state
+from diamond.runtime.untrusted_json import check_type
 
 SITE_FILE = "site.json"
 MAX_BYTES = 2**24
@@ -29,10 +27,12 @@ class SiteFile:
     accepted: str = ""
     result: dict[str, Any] | None = None
 
+    def __post_init__(self) -> None:
+        check_type(int, self.bytes)
+
     def write(self, run_dir: Path) -> None:
         """Saves the file, or raises `SetupError`."""
-        with wrap_os_errors(f"{run_dir / SITE_FILE} cannot be written"):
-            files.write_atomic(run_dir, SITE_FILE, json.dumps(asdict(self)).encode())
+        write_state(run_dir, SITE_FILE, self)
 
 
 def read_site_file(run_dir: Path) -> SiteFile:
@@ -41,15 +41,5 @@ def read_site_file(run_dir: Path) -> SiteFile:
     Raises:
         SetupError: If the file is damaged, since the count of bytes must not restart.
     """
-    try:
-        data = files.read_regular(run_dir, SITE_FILE, MAX_BYTES)
-        content = SiteFile(**parse_json(data))
-        check_type(int, content.bytes)
-    except FileNotFoundError:
-        return SiteFile()
-    except (OSError, ValueError, TypeError) as error:
-        raise SetupError(
-            f"{run_dir / SITE_FILE} cannot be read: {format_reason(error)}; restore "
-            "it, or delete it to count this run's bytes from 0"
-        ) from error
-    return content
+    remedy = "restore it, or delete it to count this run's bytes from 0"
+    return read_state(run_dir, SITE_FILE, SiteFile, max_bytes=MAX_BYTES, remedy=remedy)
