@@ -98,6 +98,8 @@ SHORTENED = {
         f"{RULE}.fragments=2",
     ],
     "easgd": [f"{RULE}.every=3"],
+    "sparseloco": [f"{RULE}.every=3"],
+    "muloco": [f"{RULE}.every=3"],
     "powersgd": [f"{FORM}.start=4"],
     "deep_gradient_compression": [f"{FORM}.warmup=4"],
     "onebit_adam": [f"{FORM}.start=4"],

@@ -30,6 +30,7 @@ from diamond.compiler.exchange.compression.qsgd import qsgd
 from diamond.compiler.exchange.compression.randomk import randomk
 from diamond.compiler.exchange.compression.sign import sign
 from diamond.compiler.exchange.compression.ternary import ternary
+from diamond.compiler.exchange.compression.tile_topk import tile_topk
 from diamond.compiler.exchange.compression.topk import topk
 from diamond.compiler.exchange.consistency.asynchronous import asynchronous
 from diamond.compiler.exchange.consistency.elastic import elastic
@@ -163,6 +164,9 @@ CODECS: dict[type, Callable[..., Codec]] = {
 # Methods that run their own collectives, and so work only with `allreduce`.
 COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
     vocabulary.TopK: lambda config, context: topk(**_to_kwargs(config)),
+    vocabulary.TileTopK: lambda config, context: tile_topk(
+        **_to_kwargs(config), tensors=context.tensors
+    ),
     vocabulary.RandomK: lambda config, context: randomk(**_to_kwargs(config)),
     vocabulary.Dgc: lambda config, context: dgc(
         density=config.density, momentum=config.momentum

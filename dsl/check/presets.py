@@ -25,6 +25,9 @@ PRESETS = {
     "powersgd": "gradients as low-rank factors",
     "deep_gradient_compression": "sends one gradient value in a thousand",
     "onebit_adam": "Adam whose momentum is sent as signs",
+    "sparseloco": "infrequent exchanges of each tile's largest values, in 2 bits",
+    "demo": "the largest frequencies of the momentum, at every step",
+    "muloco": "DiLoCo for Muon, in 2 bits",
 }
 
 

@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary.compression import (
     RandomK,
     Sign,
     Ternary,
+    TileTopK,
     TopK,
 )
 from diamond.dsl.vocabulary.consistency import Synchronous
@@ -214,6 +215,8 @@ def _explain_zero_conflict(codec: object) -> str:
         return "all members must share its scale"
     if isinstance(codec, TopK | Dgc):
         return "it selects the largest values of each full tensor"
+    if isinstance(codec, TileTopK):
+        return "it encodes the tiles of a full tensor together"
     if isinstance(codec, ADDITIVE_CODECS):
         return "all members must share its encoding, to sum full tensors"
     return "it encodes full tensors"

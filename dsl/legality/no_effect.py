@@ -5,6 +5,7 @@ method) that sends more bytes than it saves. A *phase* is the range of steps for
 one setting of a mesh axis is active.
 """
 
+import math
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import (
@@ -15,7 +16,14 @@ from diamond.dsl.legality.finding import (
 )
 from diamond.dsl.legality.timeline import get_axis_size, iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import AllReduce
-from diamond.dsl.vocabulary.compression import Dgc, Gradiveq, OneBit, PowerSgd, TopK
+from diamond.dsl.vocabulary.compression import (
+    Dgc,
+    Gradiveq,
+    OneBit,
+    PowerSgd,
+    TileTopK,
+    TopK,
+)
 from diamond.dsl.vocabulary.consistency import (
     Asynchronous,
     Delays,
@@ -109,7 +117,7 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
         if (
             isinstance(centralization.term, AllReduce)
             and centralization.term.algorithm == "two_phase"
-            and isinstance(codec.term, TopK | Dgc)
+            and isinstance(codec.term, TopK | TileTopK | Dgc)
             and path not in reported_paths
         ):
             reported_paths.add(path)
@@ -119,6 +127,19 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
                 path,
                 "`auto`, the default",
                 (codec.label,),
+            )
+
+
+def check_residual_decay(scheme: Scheme) -> Iterator[Finding]:
+    """Warns about a `decay` of a residual that is not kept."""
+    for phase, codec in iter_phases(scheme, TileTopK):
+        if codec.decay != 1 and not codec.feedback:
+            yield warn_no_effect(
+                f"`decay` of `tile_topk` over `{phase.axis}` has no effect: without "
+                "feedback, no values are kept",
+                (*phase.path, "decay"),
+                "`feedback = true`, or no `decay`",
+                (((*phase.path, "feedback"), "feedback is off"),),
             )
 
 
@@ -174,3 +195,26 @@ def check_codec_savings(scheme: Scheme) -> Iterator[Finding]:
                 labels=((("mesh", phase.axis), f"{size} members"),),
                 severity="warning",
             )
+        # Likewise, a gathered message breaks even at 64 / N bits per parameter.
+        if isinstance(codec, TileTopK) and size > 1:
+            bits = _estimate_bits_per_parameter(codec)
+            if bits * size >= 64:
+                yield Finding(
+                    "D068",
+                    f"`tile_topk` over `{phase.axis}` sends at least as many bytes as "
+                    f"`none`: every member receives about {bits:.3g} bits per "
+                    f"parameter from each of {size} members",
+                    phase.path,
+                    expected=f"less than {64 / size:.3g} bits per parameter",
+                    help="lower `density`, `at_least` or `bits`, or use `int4`, whose "
+                    "bytes do not grow with the members",
+                    labels=((("mesh", phase.axis), f"{size} members"),),
+                    severity="warning",
+                )
+
+
+def _estimate_bits_per_parameter(codec: TileTopK) -> float:
+    """Returns the size of a message, for a model whose tiles all have the full size."""
+    density = min(1, max(codec.density, codec.at_least / codec.tile**2))
+    index_bits = 2 - math.log2(density) if density < 1 else 0
+    return density * (codec.bits + index_bits)

@@ -11,7 +11,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.timeline import ClausePhase, iter_phases
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary.compression import Dgc, OneBit, RandomK, TopK
+from diamond.dsl.vocabulary.compression import Dgc, OneBit, RandomK, TileTopK, TopK
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -93,8 +93,9 @@ def check_frozen_moment(scheme: Scheme) -> Iterator[Finding]:
                     alternative="`state = keep` or `state = average`",
                 )
         # Sparsification before the freeze can leave an element with no gradient at all.
-        for phase, _ in iter_phases(scheme, TopK, RandomK, Dgc):
-            if phase.start < freeze_step:
+        for phase, sparse in iter_phases(scheme, TopK, TileTopK, RandomK, Dgc):
+            is_dense = isinstance(sparse, TileTopK) and sparse.density == 1
+            if phase.start < freeze_step and not is_dense:
                 yield _report_zero_moment(
                     codec,
                     phase.path,

@@ -160,6 +160,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     no_effect.check_delays,
     no_effect.check_merge,
     no_effect.check_two_phase,
+    no_effect.check_residual_decay,
     no_effect.check_codec_warmups,
     no_effect.check_codec_savings,
 )

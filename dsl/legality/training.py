@@ -24,7 +24,7 @@ from diamond.dsl.legality.timeline import (
     iter_segments,
 )
 from diamond.dsl.vocabulary.centralization import ParameterServer
-from diamond.dsl.vocabulary.compression import Dgc, OneBit
+from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
 from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
@@ -226,6 +226,7 @@ def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
             segment.exchanges_gradients
             and isinstance(codec, ACCUMULATING_CODECS)
             and get_feedback(codec) is not False
+            and not (isinstance(codec, TileTopK) and codec.density == 1)
         ):
             reason = (
                 "it sends the accumulated gradients of many steps at once, which "

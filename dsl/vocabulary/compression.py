@@ -179,6 +179,50 @@ class TopK(Compression):
 
 
 @record
+class TileTopK(Compression):
+    """Sends the largest values of each tile, in a few bits (Sarfi et al., 2025).
+
+    The compressor of SparseLoCo, DeMo and MuLoCo. Vectors are compressed too.
+
+    Example:
+        >>> codec = TileTopK(density=1 / 64, decay=0.95)
+    """
+
+    density: float = _density_arg(0.03125)
+    tile: int = arg(
+        "longest side of a tile; each side divides that of the matrix",
+        default=64,
+        minimum=1,
+        maximum=1024,
+    )
+    bits: int = arg(
+        "bits per value; 16 and 32 are floats",
+        default=2,
+        allowed_numbers=(1, 2, 4, 8, 16, 32),
+    )
+    mean: str = arg(
+        "the members over which a value is averaged",
+        default="senders",
+        choices=("senders", "all"),
+    )
+    decay: float = arg(
+        "factor on the unsent values at each exchange",
+        default=1.0,
+        minimum=0.0,
+        maximum=1.0,
+    )
+    transform: str = arg(
+        "`dct` selects among the frequencies of a tile",
+        default="none",
+        choices=("none", "dct"),
+        cites=(("dct", "peng2024demo"),),
+    )
+    at_least: int = arg("fewest values sent from a tile", default=1, minimum=1)
+    feedback: bool = _feedback_arg()
+    exclude: tuple[str, ...] = _exclude_arg()
+
+
+@record
 class RandomK(Compression):
     """Sends a random subset of each tensor's values.
 

@@ -166,6 +166,13 @@ COMPRESSION = (
         defers_gradients=True,
     ),
     CodecEntry(
+        "tile_topk",
+        codecs.TileTopK,
+        cites=("sarfi2025communication",),
+        encodes_vectors=True,
+        defers_gradients=True,
+    ),
+    CodecEntry(
         "randomk",
         codecs.RandomK,
         cites=("stich2018sparsified",),

@@ -5,7 +5,8 @@ axis. Codecs are pure functions, so whatever seeds their noise or schedules thei
 warm-up is passed to them in an `ExchangeContext`.
 """
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from diamond.runtime.reference import noise
 from diamond.runtime.reference.noise import Stream
@@ -22,6 +23,9 @@ class ExchangeContext:
         b1: Adam's first-moment decay, used by `onebit`. None for other optimizers.
         seed: The run's `train.seed`.
         outer_rank: Row-major index of the group over the axes outside `axis_name`.
+        dims: Logical dim names by leaf path, where they are known.
+        weights: The factor by which each member has multiplied its values, for a
+            weighted mean. Empty if the members count equally.
     """
 
     axis_name: str
@@ -30,6 +34,8 @@ class ExchangeContext:
     b1: float | None = None
     seed: int = 0
     outer_rank: int = 0
+    dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    weights: tuple[float, ...] = ()
 
     def derive_seed(self, stream: Stream) -> int:
         """Returns this group's seed for a random stream."""

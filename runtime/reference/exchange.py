@@ -9,6 +9,7 @@ compiled program does, with a separate codec state for every member and shard.
 
 import itertools
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -71,12 +72,13 @@ def average_over(
     ]
     for group, (device, shard) in itertools.product(axis.groups, enumerate(shards)):
         messages = [take_slices(inputs[member], shard) for member in group]
+        context = axis.make_context(group, paths, exchange_index)
         results, new_states = exchange_group(
             agreement.centralization,
             agreement.codec_at(state.step),
             _weight_by_examples(axis, state.step, messages),
             [codec_states[member][device] for member in group],
-            axis.make_context(group, paths, exchange_index),
+            replace(context, weights=_list_weights(axis, state.step)),
         )
         for rank, member in enumerate(group):
             codec_states[member][device] = new_states[rank]
@@ -133,19 +135,28 @@ def average_floats(axis: ReplicaAxis, step: int, trees: Sequence[Any]) -> PerMem
     return tuple(results)
 
 
-def _weight_by_examples(axis: ReplicaAxis, step: int, trees: list[Any]) -> list[Any]:
-    """Scales the floats of rank i by N n_i / n under `allreduce(weights = examples)`.
+def _list_weights(axis: ReplicaAxis, step: int) -> tuple[float, ...]:
+    """Returns N n_i / n for each rank i under `allreduce(weights = examples)`, or ().
 
-    With n_i of the n training examples at rank i, the plain mean of the N results is
-    the weighted mean sum_i (n_i / n) v_i.
+    With n_i of the n training examples at rank i, the plain mean of values with these
+    factors is the weighted mean sum_i (n_i / n) v_i.
     """
     centralization = axis.agreement_at(step).centralization
     if not isinstance(centralization, AllReduce) or centralization.weights == "equal":
+        return ()
+    examples = axis.examples_per_rank
+    return tuple(axis.size * count / sum(examples) for count in examples)
+
+
+def _weight_by_examples(axis: ReplicaAxis, step: int, trees: list[Any]) -> list[Any]:
+    """Scales the floats of each rank by its factor from `_list_weights`."""
+    weights = _list_weights(axis, step)
+    if not weights:
         return trees
 
     def scale(rank: int, leaf: Array) -> Array:
-        factor = axis.size * axis.examples_per_rank[rank] / sum(axis.examples_per_rank)
-        return leaf * leaf.dtype.type(factor) if jax_ops.is_floating(leaf) else leaf
+        is_float = jax_ops.is_floating(leaf)
+        return leaf * leaf.dtype.type(weights[rank]) if is_float else leaf
 
     return [jax.tree.map(partial(scale, rank), tree) for rank, tree in enumerate(trees)]
 

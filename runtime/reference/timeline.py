@@ -197,9 +197,9 @@ class ReplicaAxis:
         self, group: Sequence[int], paths: tuple[str, ...], exchange_index: int
     ) -> ExchangeContext:
         """Returns the context of one exchange of the given leaves within a group."""
-        outer_rank = self.get_outer_rank(group[0])
+        outer_rank, dims = self.get_outer_rank(group[0]), self.sharding.dims
         return ExchangeContext(
-            self.name, paths, exchange_index, self.b1, self.seed, outer_rank
+            self.name, paths, exchange_index, self.b1, self.seed, outer_rank, dims
         )
 
     def get_rank(self, member: int) -> int:

@@ -17,6 +17,7 @@ from diamond.compiler.exchange.compression.onebit import OneBitState
 from diamond.compiler.exchange.compression.powersgd import PowerSgdState
 from diamond.compiler.exchange.compression.randomk import RandomKState
 from diamond.compiler.exchange.compression.ternary import TernaryState
+from diamond.compiler.exchange.compression.tile_topk import TileTopKState
 from diamond.compiler.exchange.compression.topk import TopKState
 from diamond.compiler.exchange.consistency.elastic import ElasticState
 from diamond.compiler.exchange.consistency.local import LocalState
@@ -167,8 +168,8 @@ def _errors(kept: Any, fresh: Any) -> Any:
     return [None if each is None else each.residual for each in kept]
 
 
-def _topk(kept: Any, place: Place) -> TopKState:
-    return TopKState(_errors(kept, place.fresh.residual))
+def _topk(kept: Any, place: Place) -> Any:
+    return type(place.fresh)(_errors(kept, place.fresh.residual))
 
 
 def _randomk(kept: Any, place: Place) -> RandomKState:
@@ -236,6 +237,7 @@ CODECS: dict[type, Callable[[Any, Place], Any]] = {
     ServerState: _server,
     GossipState: _gossip,
     TopKState: _topk,
+    TileTopKState: _topk,
     RandomKState: _randomk,
     DgcState: _dgc,
     DenseMomentum: _speeds,

@@ -29,6 +29,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     Term,
     Ternary,
+    TileTopK,
     TopK,
 )
 from diamond.dsl.vocabulary.tables import check_implementations
@@ -43,6 +44,7 @@ from diamond.runtime.reference.compression import (
     randomk,
     sign,
     ternary,
+    tile_topk,
     topk,
 )
 from diamond.runtime.reference.compression.blockwise import BlockCodec
@@ -73,6 +75,7 @@ BLOCK_CODECS: dict[type[Term], BlockCodec] = {
 LEAF_CODECS: dict[type[Term], LeafCodec] = {
     Ternary: LeafCodec(ternary.init, ternary.average_leaf),
     TopK: LeafCodec(topk.init, topk.average_leaf),
+    TileTopK: LeafCodec(topk.init, tile_topk.average_leaf),
     RandomK: LeafCodec(topk.init, randomk.average_leaf),
     Dgc: LeafCodec(dgc.init, dgc.average_leaf, dgc.init_dense, dgc.update_dense),
     PowerSgd: LeafCodec(powersgd.init, powersgd.average_leaf),

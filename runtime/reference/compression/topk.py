@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from diamond.dsl.vocabulary import RandomK, TopK
+from diamond.dsl.vocabulary import RandomK, TileTopK, TopK
 from diamond.runtime.reference.compression.leafwise import LeafContext
 from diamond.runtime.reference.vectors import Array, add_residuals, average_decoded
 
@@ -33,7 +33,9 @@ class LeafResidual(NamedTuple):
     residual: Array | None  # e_i, shaped like the leaf. None without error feedback.
 
 
-def init(config: TopK | RandomK, leaf: Array, context: LeafContext) -> LeafResidual:
+def init(
+    config: TopK | TileTopK | RandomK, leaf: Array, context: LeafContext
+) -> LeafResidual:
     """Returns a zero residual shaped like `leaf`, if `config` enables feedback."""
     return LeafResidual(np.zeros_like(leaf) if config.feedback else None)
 

@@ -29,7 +29,12 @@ FOLDER = Path(presets.__file__).parents[1] / "presets"
 NAMES = list(PRESETS)
 MESH = "mesh { site = 2 }\n"
 # What is said of a preset on an axis of any size, with the default optimizer, `adam`.
-SAID = {"deep_gradient_compression": ["D069"], "streaming_diloco": ["D063"]}
+SAID = {
+    "deep_gradient_compression": ["D069"],
+    "streaming_diloco": ["D063"],
+    "sparseloco": ["D063"],
+    "muloco": ["D063"],
+}
 
 
 def included(statements: str, *overrides: str) -> Replicas:
@@ -41,7 +46,7 @@ def included(statements: str, *overrides: str) -> Replicas:
 def test_there_is_a_row_for_each_file() -> None:
     files = {path.stem for path in FOLDER.glob("*.diamond")}
     assert files == set(NAMES)
-    assert len(NAMES) == len(files) == 12
+    assert len(NAMES) == len(files) == 15
 
 
 @pytest.mark.parametrize("name", NAMES)

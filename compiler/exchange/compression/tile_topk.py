@@ -1,0 +1,272 @@
+"""Top-k in tiles: sends the largest values of each tile, in a few bits each.
+
+This is the compressor of SparseLoCo, DeMo and MuLoCo. The N members of a mesh axis
+approximate the mean y of a tensor v, each with an error-feedback residual e:
+
+    p   = decay e + v
+    s   = Q(the k largest |T p| of each tile, ties to the lower index); 0 elsewhere
+    e  <- p - T' s
+    y   = T' (sum_i s_i / n)
+
+T is the identity, or the orthonormal DCT-II along both sides of a tile. With `mean =
+senders`, n is the number of members that sent the position; with `all`, it is N. If
+members have weights, each counts with its weight. Q sorts the values sent from one
+tensor into 2^bits bins, which decode to their means; 16 and 32 bits are floats.
+
+A tensor counts as a matrix of inputs by outputs, and stacked layers and experts as
+separate matrices. Each side of a tile is the largest divisor of the matrix's side up to
+`tile`. Vectors are matrices of one row. For a tile of m values, k = min(m,
+max(at_least, round(density m))). A sharded tensor is tiled shard by shard.
+
+Cost: one all-gather. Each member sends every other member about 2 + log2(m/k) + bits
+bits for each selected value, or only `bits` if k = m, and 2^bits floats per tensor for
+Q. That is 0.28 bits per parameter by default. Memory: e, the size of the values.
+
+Special cases: density 1 with 32 bits is the plain mean. With one tile per matrix, 32
+bits and `mean = all`, matrices are sent as by `topk`. With decay 1, T' s + e = p, so
+small values are delayed rather than lost.
+
+References: A. Sarfi, B. Thérien, J. Lidin, E. Belilovsky, Communication Efficient LLM
+Pre-training with SparseLoCo, arXiv 2508.15706, 2025; B. Peng, J. Quesnelle, D. Kingma,
+DeMo: Decoupled Momentum Optimization, arXiv 2411.19870, 2024; B. Thérien et al.,
+MuLoCo: Muon is a practical inner optimizer for DiLoCo, arXiv 2505.23725, 2025. Their
+code scales v by the learning rate before it enters e; here the rate is applied to y.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.compiler.exchange.contract import Compressor, Leaves, map_leaves
+from diamond.compiler.exchange.payloads import elias_fano
+from diamond.compiler.exchange.payloads.bin_means import (
+    Encoded,
+    decode_values,
+    encode_values,
+)
+from diamond.compiler.exchange.payloads.finite_sums import make_prescale
+from diamond.compiler.exchange.payloads.per_tensor import zeros_like
+from diamond.compiler.exchange.payloads.selection import select_largest
+from diamond.compiler.exchange.payloads.sparse import GATHER_REASON
+from diamond.compiler.exchange.payloads.tiles import (
+    Batch,
+    batch_tiles,
+    find_tiling,
+    transform_tiles,
+)
+from diamond.compiler.exchange.wire import Wire
+from diamond.compiler.plan import TensorSpec
+
+# `explain` remarks on a message that has so many times the values that were asked for.
+_NOTABLE_EXCESS = 1.25
+
+
+class TileTopKState(NamedTuple):
+    """Holds the residual e, shaped like the values, or None without feedback."""
+
+    residual: Leaves | None
+
+
+class _Message(NamedTuple):
+    """What one member sends of one batch of tiles. Whole tiles have no indices."""
+
+    indices: elias_fano.PackedIndices | None
+    codes: Any
+    levels: jax.Array | None
+
+
+def tile_topk(
+    *,
+    tensors: Sequence[TensorSpec],
+    density: float = 0.03125,
+    tile: int = 64,
+    bits: int = 2,
+    mean: str = "senders",
+    decay: float = 1.0,
+    transform: str = "none",
+    at_least: int = 1,
+    feedback: bool = True,
+) -> Compressor:
+    """Returns a compressor that averages the largest values of each member's tiles.
+
+    Args:
+        tensors: Shape and dim names of each leaf.
+        density: Fraction of each tile's values to send, in (0, 1].
+        tile: Longest side of a tile.
+        bits: Bits per value: 1, 2, 4, 8, 16 or 32.
+        mean: Whether to divide by the "senders" of a position or by "all" members.
+        decay: Factor on the residual at each exchange.
+        transform: "dct" to select among a tile's frequencies, or "none".
+        at_least: Fewest values to send from a tile that has so many.
+        feedback: Whether to carry unsent values over to the next exchange.
+
+    Example:
+        >>> tile_topk(tensors=[TensorSpec("w", (128, 64), "float32")]).route
+        'gather'
+    """
+
+    def count_selected(size: int) -> int:
+        return min(size, max(at_least, round(density * size)))
+
+    def change_basis(tiles: jax.Array, batch: Batch, inverse: bool) -> jax.Array:
+        if transform == "none":
+            return tiles
+        return transform_tiles(tiles, batch.height, batch.width, inverse=inverse)
+
+    def init(values: Leaves) -> TileTopKState:
+        return TileTopKState(zeros_like(values) if feedback else None)
+
+    def send(tiles: jax.Array, batch: Batch) -> tuple[_Message, jax.Array]:
+        """Returns the message, and what it leaves of the tiles."""
+        k = count_selected(batch.size)
+        values, indices, packed = change_basis(tiles, batch, False), None, None
+        if k < batch.size:
+            indices = select_largest(values, k)
+            values = elias_fano.take_in_rows(values, indices)
+            packed = elias_fano.pack_indices(indices, batch.size)
+        codes, levels = encoded = encode_values(values, batch.tile_counts, bits)
+        sent = decode_values(encoded, batch.tile_counts).astype(tiles.dtype)
+        if transform == "none":
+            rest = _add_at(tiles, indices, -sent)
+        else:
+            spectrum = _add_at(jnp.zeros_like(tiles), indices, sent)
+            rest = tiles - change_basis(spectrum, batch, True)
+        if levels is None:
+            return _Message(packed, codes, None), rest
+        return _Message(packed, elias_fano.pack_planes(codes, bits), levels), rest
+
+    def receive(messages: _Message, batch: Batch, wire: Wire, dtype: Any) -> jax.Array:
+        """Returns the mean of all members' messages, as tiles."""
+        k, num_tiles = count_selected(batch.size), sum(batch.tile_counts)
+        counts_senders = mean == "senders" and k < batch.size
+        prescale, power = make_prescale(wire.size)
+
+        def add(sums: Any, member: tuple[_Message, jax.Array]) -> tuple[Any, None]:
+            (indices, codes, levels), weight = member
+            if indices is not None:
+                indices = elias_fano.unpack_indices(indices, batch.size, k)
+            if levels is not None:
+                codes = elias_fano.unpack_planes(codes, bits, (num_tiles, k))
+            values = decode_values(Encoded(codes, levels), batch.tile_counts)
+            total, senders = sums
+            total = _add_at(total, indices, (values * prescale).astype(dtype))
+            if counts_senders:
+                senders = _add_at(senders, indices, jnp.full(values.shape, weight))
+            return (total, senders), None
+
+        # The values arrive multiplied by these weights; see `Wire.weigh`.
+        weights = wire.size * np.array(wire.weights) if wire.weights else 1
+        zeros = jnp.zeros((num_tiles, batch.size), dtype)
+        # One member at a time, as a scatter adds duplicates in any order.
+        (total, senders), _ = jax.lax.scan(
+            add,
+            (zeros, zeros if counts_senders else None),
+            (messages, jnp.full(wire.size, weights, dtype)),
+        )
+        divisor = jnp.where(senders > 0, senders, 1) if counts_senders else wire.size
+        return change_basis(total * (power / divisor), batch, True)
+
+    def average(
+        values: Leaves, state: TileTopKState, wire: Wire, pattern: int
+    ) -> tuple[Leaves, TileTopKState]:
+        """Averages the members' largest values and carries over the rest."""
+        del pattern
+        if feedback:
+            values = map_leaves(lambda v, e: decay * e + v, values, state.residual)
+        batches = batch_tiles(tensors, values, tile)
+        sent = [send(batch.cut(values), batch) for batch in batches]
+        received = _gather_bytes([message for message, _ in sent], wire.all_gather)
+        means, rests = {}, {}
+        for batch, (_, rest), messages in zip(batches, sent, received, strict=True):
+            means |= batch.join(receive(messages, batch, wire, rest.dtype), values)
+            rests |= batch.join(rest, values)
+        indices = range(len(values))
+        residual = [rests.get(index) for index in indices] if feedback else None
+        return [means.get(index) for index in indices], TileTopKState(residual)
+
+    return Compressor(
+        init=init,
+        mean=average,
+        equations=(
+            *_format_equations(density, tile, bits, mean, decay, transform, feedback),
+            *_describe_small_tiles(tensors, tile, density, count_selected),
+        ),
+        route="gather",
+        reason=GATHER_REASON if density < 1 else "each member has its own code",
+        skip_reason=lambda shape: "empty" if 0 in shape else None,
+    )
+
+
+def _add_at(
+    tiles: jax.Array, indices: jax.Array | None, values: jax.Array
+) -> jax.Array:
+    """Adds `values` at distinct indices of each tile, or else at all of them."""
+    if indices is None:
+        return tiles + values
+    return jax.vmap(lambda row, at, v: row.at[at].add(v, unique_indices=True))(
+        tiles, indices, values
+    )
+
+
+def _gather_bytes(tree: Any, all_gather: Callable[[jax.Array], jax.Array]) -> Any:
+    """All-gathers a pytree as one buffer, since each collective costs a round trip."""
+    arrays, treedef = jax.tree.flatten(tree)
+    parts = [jax.lax.bitcast_convert_type(x, jnp.uint8) for x in arrays]
+    gathered = all_gather(jnp.concatenate([part.ravel() for part in parts]))
+    pieces = jnp.split(gathered, np.cumsum([part.size for part in parts])[:-1], axis=1)
+    return treedef.unflatten(
+        jax.lax.bitcast_convert_type(piece.reshape(len(piece), *part.shape), x.dtype)
+        for piece, part, x in zip(pieces, parts, arrays, strict=True)
+    )
+
+
+def _format_equations(
+    density: float,
+    tile: int,
+    bits: int,
+    mean: str,
+    decay: float,
+    transform: str,
+    feedback: bool,
+) -> tuple[str, ...]:
+    """Returns the update in symbols. The caller fills in input {x} and output {y}."""
+    kind = "frequencies" if transform == "dct" else "values"
+    precision = "1 bit" if bits == 1 else f"{bits} bits"
+    selection = (
+        f"the largest {density:g} of the {kind}" if density < 1 else f"the {kind}"
+    )
+    definition = (
+        f"c(p) = {selection} of each tile up to {tile} x {tile}, in {precision}"
+    )
+    among = ", each value among its senders" if mean == "senders" else ""
+    if not feedback:
+        return definition, f"{{y}} = mean of c({{x}}){among}"
+    p = "{x} + e" if decay == 1 else f"{{x}} + {decay:g} e"
+    return definition, f"{{y}} = mean of c({p}){among}", f"e <- {p} - c({p})"
+
+
+def _describe_small_tiles(
+    tensors: Sequence[TensorSpec],
+    tile: int,
+    density: float,
+    count_selected: Callable[[int], int],
+) -> tuple[str, ...]:
+    """Returns a line if small tiles, as of a prime side, swell the message."""
+    shares, sizes = [], [math.prod(tensor.shape) for tensor in tensors]
+    for tensor, size in zip(tensors, sizes, strict=True):
+        if size:
+            tiling = find_tiling(tensor, tile)
+            num_sent = tiling.num_tiles * count_selected(tiling.size)
+            shares.append((num_sent - density * size, num_sent, tensor.path, tiling))
+    total = sum(num_sent for _, num_sent, _, _ in shares)
+    if total <= _NOTABLE_EXCESS * density * sum(sizes):
+        return ()
+    *_, path, tiling = max(shares)
+    return (
+        f"small tiles raise the density to {total / sum(sizes):.3g}: {path} sends "
+        f"{count_selected(tiling.size)} of each {tiling.height} x {tiling.width}",
+    )

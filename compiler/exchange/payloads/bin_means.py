@@ -1,0 +1,99 @@
+"""Encodes the values that are selected from a batch of tiles, in 1 to 32 bits.
+
+Up to 8 bits, this is the statistical quantizer of SparseLoCo. With the mean m and the
+sample deviation d of one tensor's values, B = 2^bits bins span six deviations:
+
+    code = clip(round((v - m) B / 6d + B / 2), 0, B - 1)
+
+A code decodes to the mean of its bin, so B floats travel with each tensor. That formula
+puts nearly all values into one of two bins, so one bit tells whether v > m instead.
+With 16 and 32 bits, the values are sent as bfloat16 and float32.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
+from diamond.compiler.exchange.payloads.integers import max_abs, sum_blocks
+
+_RANGE_IN_DEVIATIONS = 6
+_FLOATS = {16: jnp.bfloat16, 32: jnp.float32}
+
+
+class Encoded(NamedTuple):
+    """The values of a batch of tiles.
+
+    Attributes:
+        codes: `[num_tiles, k]`, the bins as uint8, or else the rounded values.
+        levels: What each bin decodes to, `float32[num_tensors, num_bins]`, or None.
+    """
+
+    codes: jax.Array
+    levels: jax.Array | None
+
+
+def encode_values(values: jax.Array, tile_counts: Sequence[int], bits: int) -> Encoded:
+    """Encodes `[num_tiles, k]`, in which each tensor has `tile_counts` rows in turn.
+
+    If a value is not finite, neither is what it decodes to.
+
+    Example:
+        >>> encoded = encode_values(jnp.array([[1.0, 3.0, 8.0]]), [1], bits=1)
+        >>> decode_values(encoded, [1]).tolist()
+        [[2.0, 2.0, 8.0]]
+    """
+    if bits in _FLOATS:
+        largest = float(jnp.finfo(_FLOATS[bits]).max)
+        clipped = jnp.where(jnp.isinf(values), values, values.clip(-largest, largest))
+        return Encoded(clipped.astype(_FLOATS[bits]), None)
+
+    owners = _list_owners(tile_counts)
+    is_owner = jnp.arange(len(tile_counts))[:, None] == owners[None]
+
+    def sum_by_tensor(terms: jax.Array) -> jax.Array:
+        # A scatter would add in any order on a GPU, and let equal replicas drift apart.
+        return jnp.where(is_owner, sum_blocks(terms)[None], 0).sum(axis=1)
+
+    # In units of the largest magnitude, squares neither overflow nor vanish.
+    largest = jnp.where(is_owner, max_abs(values)[None], 0).max(axis=1)
+    unit = floor_to_power_of_two(largest)
+    scaled = values * (1 / unit)[owners, None]
+    counts = jnp.asarray(np.multiply(tile_counts, values.shape[1]), values.dtype)
+    mean = sum_by_tensor(scaled) / counts
+    centered = scaled - mean[owners, None]
+    num_bins = 2**bits
+    if bits == 1:
+        codes = (centered > 0).astype(jnp.uint8)
+    else:
+        variance = sum_by_tensor(centered * centered) / jnp.maximum(counts - 1, 1)
+        step = jnp.sqrt(variance) * (_RANGE_IN_DEVIATIONS / num_bins)
+        steps = centered / jnp.where(step > 0, step, 1)[owners, None]
+        codes = jnp.round(steps + num_bins // 2).clip(0, num_bins - 1).astype(jnp.uint8)
+
+    def average_bin(code: jax.Array) -> jax.Array:
+        total = sum_by_tensor(jnp.where(codes == code, centered, 0))
+        count = sum_by_tensor((codes == code).astype(values.dtype))
+        return (mean + total / jnp.maximum(count, 1)) * unit
+
+    levels = jax.lax.map(average_bin, jnp.arange(num_bins, dtype=jnp.uint8))
+    return Encoded(codes, levels.T.astype(jnp.float32))
+
+
+def decode_values(encoded: Encoded, tile_counts: Sequence[int]) -> jax.Array:
+    """Returns the values that `encoded` stands for, `float32[num_tiles, k]`."""
+    codes, levels = encoded
+    if levels is None:
+        return codes.astype(jnp.float32)
+    first = _list_owners(tile_counts)[:, None] * levels.shape[1]
+    return levels.ravel().at[first + codes.astype(jnp.int32)].get(mode="clip")
+
+
+def _list_owners(tile_counts: Sequence[int]) -> jax.Array:
+    """Returns the index of each tile's tensor, `int32[num_tiles]`."""
+    ends = jnp.asarray(np.cumsum(tile_counts), jnp.int32)
+    tiles = jnp.arange(sum(tile_counts), dtype=jnp.int32)
+    return (ends[:, None] <= tiles[None]).sum(axis=0, dtype=jnp.int32)
