@@ -35,6 +35,7 @@ code scales v by the learning rate before it enters e; here the rate is applied 
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -47,15 +48,19 @@ from diamond.compiler.exchange.payloads.bin_means import (
     Encoded,
     decode_values,
     encode_values,
+    list_owners,
 )
+from diamond.compiler.exchange.payloads.bitmaps import add_in_rows, take_in_rows
 from diamond.compiler.exchange.payloads.finite_sums import make_prescale
 from diamond.compiler.exchange.payloads.per_tensor import zeros_like
-from diamond.compiler.exchange.payloads.selection import select_largest
+from diamond.compiler.exchange.payloads.selection import select_largest, to_indices
 from diamond.compiler.exchange.payloads.sparse import GATHER_REASON
 from diamond.compiler.exchange.payloads.tiles import (
     Batch,
+    add_to_grid,
     batch_tiles,
     find_tiling,
+    map_tiles,
     transform_tiles,
 )
 from diamond.compiler.exchange.wire import Wire
@@ -74,7 +79,8 @@ class TileTopKState(NamedTuple):
 class _Message(NamedTuple):
     """What one member sends of one batch of tiles. Whole tiles have no indices."""
 
-    indices: elias_fano.PackedIndices | None
+    low_bits: Any
+    bitmaps: Any
     codes: Any
     levels: jax.Array | None
 
@@ -112,63 +118,93 @@ def tile_topk(
     def count_selected(size: int) -> int:
         return min(size, max(at_least, round(density * size)))
 
-    def change_basis(tiles: jax.Array, batch: Batch, inverse: bool) -> jax.Array:
-        if transform == "none":
-            return tiles
-        return transform_tiles(tiles, batch.height, batch.width, inverse=inverse)
+    def change_basis(tiles: jax.Array, inverse: bool = False) -> jax.Array:
+        return transform_tiles(tiles, inverse=inverse) if transform == "dct" else tiles
 
     def init(values: Leaves) -> TileTopKState:
         return TileTopKState(zeros_like(values) if feedback else None)
 
-    def send(tiles: jax.Array, batch: Batch) -> tuple[_Message, jax.Array]:
-        """Returns the message, and what it leaves of the tiles."""
-        k = count_selected(batch.size)
-        values, indices, packed = change_basis(tiles, batch, False), None, None
-        if k < batch.size:
-            indices = select_largest(values, k)
-            values = elias_fano.take_in_rows(values, indices)
-            packed = elias_fano.pack_indices(indices, batch.size)
+    def send(grid: jax.Array, batch: Batch) -> tuple[_Message, jax.Array]:
+        """Returns the message, and what it leaves of the grid."""
+        tiling = batch.tiling
+        size, k = tiling.size, count_selected(tiling.size)
+
+        def select(tiles: jax.Array) -> tuple[None, Any]:
+            values = change_basis(tiles).reshape(-1, size)
+            if k == size:
+                return None, (None, None, values)
+            slots = select_largest(values, k)
+            selected = take_in_rows(values, to_indices(slots, size))
+            return None, (slots, elias_fano.make_bitmaps(slots, size), selected)
+
+        def expand(_: None, slots: Any, sent: jax.Array) -> tuple[jax.Array, None]:
+            zeros = jnp.zeros((len(sent), tiling.height, tiling.width), sent.dtype)
+            return change_basis(_add_at(zeros, slots, sent), inverse=True), None
+
+        _, (slots, bitmaps, values) = map_tiles(select, tiling, grid)
         codes, levels = encoded = encode_values(values, batch.tile_counts, bits)
-        sent = decode_values(encoded, batch.tile_counts).astype(tiles.dtype)
-        if transform == "none":
-            rest = _add_at(tiles, indices, -sent)
+        sent = decode_values(encoded, list_owners(batch.tile_counts)).astype(grid.dtype)
+        if transform == "none" and k < size:
+            rest = add_to_grid(grid, to_indices(slots, size), -sent)
         else:
-            spectrum = _add_at(jnp.zeros_like(tiles), indices, sent)
-            rest = tiles - change_basis(spectrum, batch, True)
-        if levels is None:
-            return _Message(packed, codes, None), rest
-        return _Message(packed, elias_fano.pack_planes(codes, bits), levels), rest
+            rest = grid - map_tiles(expand, tiling, None, slots, sent)[0]
+        if k < size:
+            slots = elias_fano.pack_planes(slots, elias_fano.choose_split(size, k)[0])
+        packed = codes if levels is None else elias_fano.pack_planes(codes, bits)
+        return _Message(slots, bitmaps, packed, levels), rest
 
     def receive(messages: _Message, batch: Batch, wire: Wire, dtype: Any) -> jax.Array:
-        """Returns the mean of all members' messages, as tiles."""
-        k, num_tiles = count_selected(batch.size), sum(batch.tile_counts)
-        counts_senders = mean == "senders" and k < batch.size
+        """Returns the grid of the mean of all members' messages."""
+        tiling = batch.tiling
+        size, k = tiling.size, count_selected(tiling.size)
+        counts_senders = mean == "senders" and k < size
         prescale, power = make_prescale(wire.size)
-
-        def add(sums: Any, member: tuple[_Message, jax.Array]) -> tuple[Any, None]:
-            (indices, codes, levels), weight = member
-            if indices is not None:
-                indices = elias_fano.unpack_indices(indices, batch.size, k)
-            if levels is not None:
-                codes = elias_fano.unpack_planes(codes, bits, (num_tiles, k))
-            values = decode_values(Encoded(codes, levels), batch.tile_counts)
-            total, senders = sums
-            total = _add_at(total, indices, (values * prescale).astype(dtype))
-            if counts_senders:
-                senders = _add_at(senders, indices, jnp.full(values.shape, weight))
-            return (total, senders), None
-
         # The values arrive multiplied by these weights; see `Wire.weigh`.
         weights = wire.size * np.array(wire.weights) if wire.weights else 1
-        zeros = jnp.zeros((num_tiles, batch.size), dtype)
-        # One member at a time, as a scatter adds duplicates in any order.
-        (total, senders), _ = jax.lax.scan(
-            add,
-            (zeros, zeros if counts_senders else None),
-            (messages, jnp.full(wire.size, weights, dtype)),
-        )
-        divisor = jnp.where(senders > 0, senders, 1) if counts_senders else wire.size
-        return change_basis(total * (power / divisor), batch, True)
+        weights = jnp.full(wire.size, weights, dtype)
+
+        def unpack(planes: Any, width: int) -> jax.Array:
+            shape = tiling.num_tiles, k
+            one = partial(elias_fano.unpack_planes, width=width, shape=shape)
+            return jax.vmap(one, axis_size=wire.size)(planes)
+
+        def decode(low: Any, bitmaps: Any, encoded: Encoded, owners: jax.Array) -> Any:
+            slots = None if k == size else elias_fano.join_indices(low, bitmaps, size)
+            return slots, (decode_values(encoded, owners) * prescale).astype(dtype)
+
+        def add(total: jax.Array, member: Any) -> tuple[jax.Array, None]:
+            (slots, values), weight = member
+            if counts_senders:
+                # One scatter of complex numbers adds up the values and the senders.
+                values = jax.lax.complex(values, jnp.full_like(values, weight))
+            return _add_at(total, slots, values), None
+
+        def average_tiles(
+            _: None, low: Any, bitmaps: Any, codes: Any, owners: Any
+        ) -> Any:
+            decode_all = jax.vmap(partial(decode, owners=owners[:, 0]))
+            decoded = decode_all(low, bitmaps, Encoded(codes, messages.levels))
+            sum_dtype = (
+                np.promote_types(dtype, "complex64") if counts_senders else dtype
+            )
+            zeros = jnp.zeros((len(owners), tiling.height, tiling.width), sum_dtype)
+            # One member at a time, as a scatter adds duplicates in any order.
+            total, _ = jax.lax.scan(add, zeros, (decoded, weights))
+            divisor = wire.size
+            if counts_senders:
+                total, divisor = total.real, jnp.where(total.imag > 0, total.imag, 1)
+            return change_basis(total * (power / divisor), inverse=True), None
+
+        low, bitmaps, codes, levels = messages
+        if k < size:
+            low = unpack(low, elias_fano.choose_split(size, k)[0])
+        if levels is not None:
+            codes = unpack(codes, bits)
+        owners = list_owners(batch.tile_counts)[:, None]
+        grid: jax.Array = map_tiles(
+            average_tiles, tiling, None, low, bitmaps, codes, owners
+        )[0]
+        return grid
 
     def average(
         values: Leaves, state: TileTopKState, wire: Wire, pattern: int
@@ -178,12 +214,12 @@ def tile_topk(
         if feedback:
             values = map_leaves(lambda v, e: decay * e + v, values, state.residual)
         batches = batch_tiles(tensors, values, tile)
-        sent = [send(batch.cut(values), batch) for batch in batches]
+        sent = [send(batch.to_grid(values), batch) for batch in batches]
         received = _gather_bytes([message for message, _ in sent], wire.all_gather)
         means, rests = {}, {}
         for batch, (_, rest), messages in zip(batches, sent, received, strict=True):
-            means |= batch.join(receive(messages, batch, wire, rest.dtype), values)
-            rests |= batch.join(rest, values)
+            means |= batch.to_leaves(receive(messages, batch, wire, rest.dtype), values)
+            rests |= batch.to_leaves(rest, values)
         indices = range(len(values))
         residual = [rests.get(index) for index in indices] if feedback else None
         return [means.get(index) for index in indices], TileTopKState(residual)
@@ -201,15 +237,13 @@ def tile_topk(
     )
 
 
-def _add_at(
-    tiles: jax.Array, indices: jax.Array | None, values: jax.Array
-) -> jax.Array:
-    """Adds `values` at distinct indices of each tile, or else at all of them."""
-    if indices is None:
-        return tiles + values
-    return jax.vmap(lambda row, at, v: row.at[at].add(v, unique_indices=True))(
-        tiles, indices, values
-    )
+def _add_at(tiles: jax.Array, slots: jax.Array | None, values: jax.Array) -> jax.Array:
+    """Adds `values` at distinct slots of each tile, or else to the whole tiles."""
+    if slots is None:
+        return tiles + values.reshape(tiles.shape)
+    rows = tiles.reshape(len(tiles), -1)
+    rows = add_in_rows(rows, to_indices(slots, rows.shape[1]), values)
+    return rows.reshape(tiles.shape)
 
 
 def _gather_bytes(tree: Any, all_gather: Callable[[jax.Array], jax.Array]) -> Any:

@@ -21,6 +21,8 @@ from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
 from diamond.compiler.exchange.payloads.integers import max_abs, sum_blocks
 
 _RANGE_IN_DEVIATIONS = 6
+# Up to so many bins, comparing a code with each is faster than looking it up.
+_MAX_COMPARED_BINS = 4
 _FLOATS = {16: jnp.bfloat16, 32: jnp.float32}
 
 
@@ -43,7 +45,7 @@ def encode_values(values: jax.Array, tile_counts: Sequence[int], bits: int) -> E
 
     Example:
         >>> encoded = encode_values(jnp.array([[1.0, 3.0, 8.0]]), [1], bits=1)
-        >>> decode_values(encoded, [1]).tolist()
+        >>> decode_values(encoded, list_owners([1])).tolist()
         [[2.0, 2.0, 8.0]]
     """
     if bits in _FLOATS:
@@ -51,7 +53,7 @@ def encode_values(values: jax.Array, tile_counts: Sequence[int], bits: int) -> E
         clipped = jnp.where(jnp.isinf(values), values, values.clip(-largest, largest))
         return Encoded(clipped.astype(_FLOATS[bits]), None)
 
-    owners = _list_owners(tile_counts)
+    owners = list_owners(tile_counts)
     is_owner = jnp.arange(len(tile_counts))[:, None] == owners[None]
 
     def sum_by_tensor(terms: jax.Array) -> jax.Array:
@@ -83,16 +85,21 @@ def encode_values(values: jax.Array, tile_counts: Sequence[int], bits: int) -> E
     return Encoded(codes, levels.T.astype(jnp.float32))
 
 
-def decode_values(encoded: Encoded, tile_counts: Sequence[int]) -> jax.Array:
-    """Returns the values that `encoded` stands for, `float32[num_tiles, k]`."""
+def decode_values(encoded: Encoded, owners: jax.Array) -> jax.Array:
+    """Returns `float32[num_tiles, k]`, given the index of each tile's tensor."""
     codes, levels = encoded
     if levels is None:
         return codes.astype(jnp.float32)
-    first = _list_owners(tile_counts)[:, None] * levels.shape[1]
-    return levels.ravel().at[first + codes.astype(jnp.int32)].get(mode="clip")
+    if levels.shape[1] > _MAX_COMPARED_BINS:
+        return levels[owners[:, None], codes]
+    by_tile = levels[owners]
+    values = jnp.broadcast_to(by_tile[:, :1], codes.shape)
+    for code in range(1, levels.shape[1]):
+        values = jnp.where(codes == code, by_tile[:, code, None], values)
+    return values
 
 
-def _list_owners(tile_counts: Sequence[int]) -> jax.Array:
+def list_owners(tile_counts: Sequence[int]) -> jax.Array:
     """Returns the index of each tile's tensor, `int32[num_tiles]`."""
     ends = jnp.asarray(np.cumsum(tile_counts), jnp.int32)
     tiles = jnp.arange(sum(tile_counts), dtype=jnp.int32)

@@ -9,28 +9,11 @@ Files, JACM 1974; R. Fano, On the Number of Bits Required to Implement an Associ
 Memory, MIT 1971.
 """
 
-from typing import NamedTuple
-
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.exchange.payloads.bitmaps import find_set_bits, set_bits
 from diamond.compiler.exchange.payloads.integers import pack_bits, unpack_bits
-
-WORD_BITS = 32
-# Up to so many words, comparing with each is faster than searching.
-_MAX_SCANNED_WORDS = 8
-
-
-class PackedIndices(NamedTuple):
-    """The indices of a batch of tiles.
-
-    Attributes:
-        planes: The low bits of all indices, from `pack_planes`.
-        bitmaps: `uint8[num_tiles, bitmap_bytes]`.
-    """
-
-    planes: list[jax.Array]
-    bitmaps: jax.Array
 
 
 def choose_split(size: int, k: int) -> tuple[int, int]:
@@ -46,44 +29,42 @@ def choose_split(size: int, k: int) -> tuple[int, int]:
     return min([(index_bits, 0), *splits[::-1]], key=lambda s: k * s[0] + 8 * s[1])
 
 
-def pack_indices(indices: jax.Array, size: int) -> PackedIndices:
-    """Packs `int32[num_tiles, k]`, whose rows ascend and stay below `size`."""
+def make_bitmaps(indices: jax.Array, size: int) -> jax.Array:
+    """Returns the bytes that hold the high bits of `int32[num_tiles, k]`, by tile."""
     num_tiles, k = indices.shape
     low_bits, num_bytes = choose_split(size, k)
-    bitmaps = jnp.zeros((num_tiles, num_bytes), jnp.uint8)
-    if num_bytes:
-        places = (indices >> low_bits) + jnp.arange(k, dtype=jnp.int32)[None]
-        bits = (1 << (places & 7)).astype(jnp.uint8)
-        bitmaps = jax.vmap(lambda row, at, bit: row.at[at].add(bit))(
-            bitmaps, places >> 3, bits
-        )
-    return PackedIndices(pack_planes(indices, low_bits), bitmaps)
+    if not num_bytes:
+        return jnp.zeros((num_tiles, 0), jnp.uint8)
+    positions = (indices >> low_bits) + jnp.arange(k, dtype=jnp.int32)[None]
+    words = set_bits(positions, -(-num_bytes // 4))
+    bitmaps = jax.lax.bitcast_convert_type(words, jnp.uint8)
+    return bitmaps.reshape(num_tiles, -1)[:, :num_bytes]
 
 
-def unpack_indices(packed: PackedIndices, size: int, k: int) -> jax.Array:
-    """Inverts `pack_indices`.
+def join_indices(low: jax.Array, bitmaps: jax.Array, size: int) -> jax.Array:
+    """Returns the indices that have these low bits and bitmaps, as int32.
 
     Example:
-        >>> packed = pack_indices(jnp.array([[0, 5, 6, 7, 40, 63]]), 64)
-        >>> unpack_indices(packed, 64, 6).tolist()
+        >>> indices = jnp.array([[0, 5, 6, 7, 40, 63]])
+        >>> low = indices % 2 ** choose_split(64, 6)[0]
+        >>> join_indices(low, make_bitmaps(indices, 64), 64).tolist()
         [[0, 5, 6, 7, 40, 63]]
     """
+    num_tiles, k = low.shape
     low_bits, num_bytes = choose_split(size, k)
-    num_tiles = len(packed.bitmaps)
-    low = unpack_planes(packed.planes, low_bits, (num_tiles, k))
     if not num_bytes:
-        return low
-    padded = jnp.pad(packed.bitmaps, ((0, 0), (0, -num_bytes % 4)))
+        return low.astype(jnp.int32)
+    padded = jnp.pad(bitmaps, ((0, 0), (0, -num_bytes % 4)))
     words = jax.lax.bitcast_convert_type(padded.reshape(num_tiles, -1, 4), jnp.uint32)
-    ranks = jnp.arange(k, dtype=jnp.int32)[None]
-    return (find_set_bits(words, ranks) - ranks) << low_bits | low
+    high = find_set_bits(words, k) - jnp.arange(k, dtype=jnp.int32)[None]
+    return high << low_bits | low.astype(jnp.int32)
 
 
 def pack_planes(codes: jax.Array, width: int) -> list[jax.Array]:
-    """Packs the lowest `width` bits of integers, in planes of 8, 4, 2 and 1 bits."""
-    flat = codes.reshape(1, -1)
+    """Packs the lowest `width` bits of `[num_tiles, k]`, in planes of 8 to 1 bits."""
+    rows = codes.reshape(1, -1)
     return [
-        pack_bits((flat >> shift & 2**bits - 1).astype(jnp.uint8), bits)
+        pack_bits((rows >> shift & 2**bits - 1).astype(jnp.uint8), bits)
         for shift, bits in _list_planes(width)
     ]
 
@@ -91,11 +72,11 @@ def pack_planes(codes: jax.Array, width: int) -> list[jax.Array]:
 def unpack_planes(
     planes: list[jax.Array], width: int, shape: tuple[int, int]
 ) -> jax.Array:
-    """Inverts `pack_planes`, and returns `int32[shape]`."""
-    codes = jnp.zeros(shape, jnp.int32)
+    """Inverts `pack_planes`, and returns unsigned integers of the given shape."""
+    codes = jnp.zeros(shape, jnp.uint8 if width <= 8 else jnp.uint32)
     for plane, (shift, bits) in zip(planes, _list_planes(width), strict=True):
         part = unpack_bits(plane, bits, codes.size).reshape(shape)
-        codes |= part.astype(jnp.int32) << shift
+        codes |= part.astype(codes.dtype) << shift
     return codes
 
 
@@ -103,52 +84,3 @@ def _list_planes(width: int) -> list[tuple[int, int]]:
     """Returns the lowest bit and the width of each plane."""
     widths = [8] * (width // 8) + [bits for bits in (4, 2, 1) if width & bits]
     return [(sum(widths[:index]), bits) for index, bits in enumerate(widths)]
-
-
-def find_set_bits(words: jax.Array, ranks: jax.Array) -> jax.Array:
-    """Returns the position of each row's set bit that has `rank` set bits before it.
-
-    Args:
-        words: A bitmap in each row, `uint32[num_rows, num_words]`, lowest bit first.
-        ranks: `int32[num_rows or 1, k]`, each below the number of set bits of its row.
-
-    Example:
-        >>> words = jnp.array([[0b1010, 0b1]], jnp.uint32)
-        >>> find_set_bits(words, jnp.array([[0, 1, 2]])).tolist()
-        [[1, 3, 32]]
-    """
-    num_rows, num_words = words.shape
-    counts = count_bits(words)
-    before = jnp.cumsum(counts, axis=1, dtype=jnp.int32) - counts
-    index = jnp.zeros((num_rows, ranks.shape[1]), jnp.int32)
-    if num_words <= _MAX_SCANNED_WORDS:
-        word, skipped = words[:, :1], index
-        for i in range(1, num_words):
-            is_reached = before[:, i, None] <= ranks
-            index = jnp.where(is_reached, i, index)
-            word = jnp.where(is_reached, words[:, i, None], word)
-            skipped = jnp.where(is_reached, before[:, i, None], skipped)
-    else:
-        for level in reversed(range((num_words - 1).bit_length())):
-            probe = jnp.minimum(index + 2**level, num_words - 1)
-            index = jnp.where(take_in_rows(before, probe) <= ranks, probe, index)
-        word, skipped = take_in_rows(words, index), take_in_rows(before, index)
-
-    position, rank = index * WORD_BITS, ranks - skipped
-    for half in (16, 8, 4, 2, 1):
-        num_low = count_bits(word & jnp.uint32(2**half - 1))
-        is_high = num_low <= rank
-        word = jnp.where(is_high, word >> half, word)
-        rank = jnp.where(is_high, rank - num_low, rank)
-        position = jnp.where(is_high, position + half, position)
-    return position
-
-
-def count_bits(words: jax.Array) -> jax.Array:
-    """Returns the number of set bits of each word, as int32."""
-    return jax.lax.population_count(words).astype(jnp.int32)
-
-
-def take_in_rows(rows: jax.Array, indices: jax.Array) -> jax.Array:
-    """Returns `rows[i, indices[i, j]]`, for indices that are within bounds."""
-    return jnp.take_along_axis(rows, indices, axis=1, mode="promise_in_bounds")

@@ -10,7 +10,7 @@ import pytest
 from diamond.compiler.exchange.centralization.allreduce import allreduce
 from diamond.compiler.exchange.compression.topk import topk
 from diamond.compiler.exchange.contract import ExchangeContext
-from diamond.compiler.exchange.payloads.tiles import find_tiling
+from diamond.compiler.exchange.payloads import tiles
 from diamond.compiler.exchange.tables import make_compressor
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import TensorSpec
@@ -26,8 +26,8 @@ SHAPES = ((16, 2, 8), (8, 24), (2, 12), ())
 DIMS = (("embed", "heads", "head_dim"), (), ("layers", "embed"), ())
 
 
-def _make(term, shapes=SHAPES, dims=None):
-    dims = dims or (DIMS if shapes is SHAPES else [()] * len(shapes))
+def _make(term, shapes, dims=None):
+    dims = dims or [()] * len(shapes)
     tensors = tuple(
         TensorSpec(f"t{index}", shape, "float32", names)
         for index, (shape, names) in enumerate(zip(shapes, dims, strict=True))
@@ -50,10 +50,27 @@ def _make(term, shapes=SHAPES, dims=None):
     ],
 )
 def test_it_is_the_reference_s(term) -> None:
-    rounds = drawn(3, shapes=SHAPES)
-    means, state = exchanged(_make(term), rounds)
-    paths = tuple(f"t{index}" for index in range(len(SHAPES)))
-    dims = dict(zip(paths, DIMS, strict=True))
+    _compare_with_reference(term, SHAPES, DIMS)
+
+
+@pytest.mark.fast_cases("none-0.1")
+@pytest.mark.parametrize(
+    ("transform", "density"), [("none", 0.1), ("dct", 0.1), ("none", 1.0)]
+)
+def test_chunks_of_tiles_make_no_difference(monkeypatch, transform, density) -> None:
+    # The first tensor has chunks within its rows. The others share a batch of 7 tiles,
+    # whose last chunks overlap.
+    monkeypatch.setattr(tiles, "_CHUNK_SIZE", 2 * 64)
+    monkeypatch.setattr(tiles, "_LARGE_SIZE", 512)
+    term = TileTopK(density, tile=8, transform=transform)
+    _compare_with_reference(term, [(16, 32), (16, 16), (8, 24)], [()] * 3)
+
+
+def _compare_with_reference(term, shapes, names):
+    rounds = drawn(3, shapes=shapes)
+    means, state = exchanged(_make(term, shapes, names), rounds)
+    paths = tuple(f"t{index}" for index in range(len(shapes)))
+    dims = dict(zip(paths, names, strict=True))
     context = reference_context.ExchangeContext("host", paths, 0, dims=dims)
     states = [reference.init(term, [x[0] for x in rounds[0]], 3, context)] * 3
     for values, made in zip(rounds, means, strict=True):
@@ -83,7 +100,7 @@ def test_it_is_the_reference_s(term) -> None:
     ],
 )
 def test_a_tensor_is_a_matrix_of_inputs_by_outputs(shape, dims, tile) -> None:
-    tiling = find_tiling(TensorSpec("w", shape, "float32", dims), 64)
+    tiling = tiles.find_tiling(TensorSpec("w", shape, "float32", dims), 64)
     assert (tiling.height, tiling.width) == tile
     assert list_tiles(shape, dims, 64).shape == (tiling.num_tiles, *tile)
 
