@@ -33,6 +33,7 @@ from diamond.compiler.program.split_step import (
     SplitStep,
     select_overlappable,
 )
+from diamond.compiler.step.member_step import select_exchanges
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Task
 
@@ -63,6 +64,7 @@ class OverlappedExecutables(Executables):
             if bound.rule.pending_means is not None
         }
         self._compiled_parts: dict[DueExchanges, tuple[Compiled, ...]] = {}
+        self._compiled_gradients: dict[DueExchanges, Compiled] = {}
         self._compiled_means: dict[tuple[str, int], Compiled] = {}
         # The token is threaded through all mean parts to serialize them.
         zeros = np.zeros(twin_mesh.devices.shape, np.uint32)
@@ -187,9 +189,7 @@ class OverlappedExecutables(Executables):
     def _compile_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
         """Compiles the parts of a step, each for the outputs of the one before."""
         state, twin_state = self._detach_twin_state(self.arrays)
-        gradient = compile_traced(
-            self._step.make_gradient_part(due).trace(state, self.batch), self._mesh
-        )
+        gradient = self._compile_gradient(due, state)
         partial, _ = gradient.out_info
         due_means = self._select_due_means(due, twin_state)
         args = *self.frozen.split_state(state), partial, due_means
@@ -204,6 +204,15 @@ class OverlappedExecutables(Executables):
         for name, pattern in self._step.select_sent(due, "parameters").items():
             means.append(self._compile_mean(name, pattern, sent[name]))
         return gradient, update, *means
+
+    def _compile_gradient(self, due: DueExchanges, state: StateArrays) -> Compiled:
+        """Compiles a gradient part once for all steps that differ only after it."""
+        active = select_exchanges(self._context.select_due(due), "gradients")
+        key = frozenset((bound.exchange.name, pattern) for bound, pattern in active)
+        if key not in self._compiled_gradients:
+            traced = self._step.make_gradient_part(key).trace(state, self.batch)
+            self._compiled_gradients[key] = compile_traced(traced, self._mesh)
+        return self._compiled_gradients[key]
 
     def _compile_mean(self, name: str, pattern: int, shapes: Tree) -> Compiled:
         """Compiles a mean once for all steps that start it."""

@@ -100,6 +100,14 @@ def test_means_are_formed_on_devices_of_their_own() -> None:
     assert all(s.device_set == set(jax.devices()[4:8]) for s in inputs)
 
 
+def test_steps_that_differ_only_after_the_gradient_share_its_executable() -> None:
+    program = program_of(scheme_of(*SCHEMES["one lands, one is sent"]), overlap=True)
+    first, second, *_ = list_step_variants(program.plan)
+    parts = program.executables.compile_step_parts
+    assert parts(first)[0] is parts(second)[0]
+    assert parts(first)[1] is not parts(second)[1]
+
+
 @pytest.mark.slow
 def test_states_of_both_kinds_are_the_same_arrays() -> None:
     scheme = scheme_of(*SCHEMES["both"])
