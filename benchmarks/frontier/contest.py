@@ -12,6 +12,7 @@ import jax
 import numpy as np
 
 import diamond
+from benchmarks.frontier.torch_recipe import AdamW, Muon, Optimizer, SignSgd
 from diamond.compiler.step.task import Task
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.models import Transformer
@@ -23,24 +24,7 @@ from diamond.runtime.tasks.task import make_task
 SCHEMES = Path(__file__).parent / "schemes"
 # Every so many windows of the held-out text judge a contender: 128 in all.
 JUDGED = 4
-
-
-class AdamW(NamedTuple):
-    """The optimizer's settings.
-
-    Attributes:
-        rates: The learning rate of every step.
-        b1: Decay of the mean.
-        b2: Decay of the square.
-        eps: What is added to the root.
-        weight_decay: Pull to zero, times the rate.
-    """
-
-    rates: tuple[float, ...]
-    b1: float = 0.9
-    b2: float = 0.999
-    eps: float = 1e-8
-    weight_decay: float = 1e-4
+OPTIMIZERS = {"adamw": AdamW, "muon": Muon, "sign_sgd": SignSgd}
 
 
 class Contest(NamedTuple):
@@ -67,15 +51,26 @@ class Contest(NamedTuple):
         """Returns the held-out windows by which all contenders are judged."""
         return {name: value[::JUDGED] for name, value in self.data.held_out().items()}
 
-    def adamw(self) -> AdamW:
-        """Returns the settings of the optimizer."""
+    def optimizer(self) -> Optimizer:
+        """Returns the settings of the optimizer.
+
+        Raises:
+            ValueError: If PyTorch's side lacks the optimizer or one of its arguments.
+        """
         train = self.scheme.train
-        settings = dict(train.optimizer.arguments)
+        name, settings = train.optimizer.name, dict(train.optimizer.arguments)
+        if name not in OPTIMIZERS:
+            raise ValueError(
+                f"PyTorch's side has {', '.join(OPTIMIZERS)}, not `{name}`"
+            )
         rate = settings.pop("learning_rate")
-        assert train.optimizer.name == "adamw" and isinstance(rate, Call)
-        rate_of = build_schedule(rate, train.steps)
-        rates = tuple(float(rate_of(step)) for step in range(train.steps))
-        return AdamW(rates, **settings)
+        for key, value in settings.items():
+            if key not in OPTIMIZERS[name]._fields or isinstance(value, Call):
+                raise ValueError(f"PyTorch's `{name}` cannot follow this `{key}`")
+        if isinstance(rate, Call):
+            rate = build_schedule(rate, train.steps)(np.arange(train.steps))
+        rates = np.broadcast_to(rate, train.steps).tolist()
+        return OPTIMIZERS[name](tuple(rates), **settings)
 
 
 def scheme_of(name: str, overrides: Sequence[str] = ()) -> diamond.Scheme:

@@ -1,62 +1,117 @@
-"""Trains one of the schemes on the hosts of a network, and prints a line a step.
+"""Trains a scheme on the hosts of a network, and prints a line a step.
 
     python -m benchmarks.network --hosts 4 --rate 10mbit -- COMMAND
 
-with the COMMAND `python -m benchmarks.frontier.diamond_steps thin --stop 40`.
+with the COMMAND `python -m benchmarks.frontier.diamond_steps --stop 40 --set ...`.
 
 One process a host, as with `diamondc run`: what a rule uses late crosses beside the
-next steps. A line is written when a step has been handed out, with two on their way at
-most, so that many lines tell the pace and one does not.
+next steps. All steps are compiled before the first. With `--stop`, the last line has
+the fields of a `paces.Run`; without, the training goes on until it is killed.
 """
 
 import argparse
+import hashlib
+import itertools
 import json
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable
+from pathlib import Path
 
 import jax
+import numpy as np
+from jax._src import cache_key
 
 from benchmarks.frontier import footing
-from benchmarks.frontier.contest import SCHEMES, scheme_of
-from benchmarks.frontier.meter import Meter
+from benchmarks.frontier.contest import SCHEMES, Contest, scheme_of
+from benchmarks.frontier.meter import print_step
+from diamond.compiler.plan.plan import list_step_variants
+from diamond.compiler.step.state import State
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.cluster import Cluster
 from diamond.runtime.processes.join import join_cluster
 from diamond.runtime.training.session import Session, open_session
 
 HEARTBEAT = 600
+CACHE = Path.home() / ".cache" / "diamond-frontier"
 
 
 def main() -> None:
-    """Trains, and prints a line a step at rank 0."""
+    """Trains, and prints at rank 0."""
     arguments = _arguments()
     footing.take(int(os.environ["RANK"]))
-    scheme = scheme_of(arguments.scheme, arguments.set)
-    peers = _joined()
+    scheme = scheme_of("ddp", arguments.set)
+    peers = _join()
     session = open_session(scheme, SCHEMES, peers=peers)
-    for line in lines(session, arguments.stop or scheme.train.steps):
-        if peers.rank == 0:
-            print(json.dumps(line), flush=True)
 
+    opened = time.monotonic()
+    _share_cache(peers)
+    state = session.program.init(jax.random.key(scheme.train.seed))
+    _compile_steps(session)
+    jax.block_until_ready(state)
+    peers.all_gather(None)
 
-def lines(session: Session, stop: int) -> Iterator[dict[str, float | None]]:
-    """Trains and yields what is printed."""
-    program, data, peers = session.program, session.data, session.peers
-    state = program.init(jax.random.key(session.scheme.train.seed))
-    meter = Meter(lambda: peers.all_gather(None))
-    for step in range(stop):
-        if not program.is_compiled(state):
-            jax.block_until_ready(state.params)
-            with meter.paused():
-                state, _ = program.step(state, data.batch_at(step))
-        else:
-            state, _ = program.step(state, data.batch_at(step))
-        yield {"step": step + 1, **meter.read()}
+    started = time.monotonic()
+    steps = itertools.count() if arguments.stop is None else range(arguments.stop)
+    state = _train(session, state, steps)
     jax.block_until_ready(state.params)
+    run = {"seconds": time.monotonic() - started, "compilation": started - opened}
+    jax.block_until_ready(state)  # The others may still need what is being sent.
+    if peers.rank == 0:
+        print(json.dumps({**run, "loss": _evaluate(session, state)}), flush=True)
     peers.all_gather(None)
 
 
-def _joined() -> Peers:
+def _share_cache(peers: Peers) -> None:
+    """Lets all hosts read what the first has compiled, in this run or an earlier one.
+
+    Only the first process writes to JAX's persistent cache. On CPUs, the key has a
+    fingerprint of the devices that differs by process, so the others would never hit.
+    """
+    if jax.config.jax_compilation_cache_dir is None:
+        jax.config.update("jax_compilation_cache_dir", str(CACHE))
+    jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
+    own = hashlib.sha256()
+    cache_key._hash_accelerator_config(own, np.array(jax.devices()))
+    first = peers.all_gather(own.hexdigest())[0].encode()
+    cache_key._hash_accelerator_config = lambda digest, _: digest.update(first)
+
+
+def _compile_steps(session: Session) -> None:
+    """Compiles every kind of step, the first host one ahead of the others."""
+    is_first = session.peers.rank == 0
+    for due in list_step_variants(session.plan):
+        if is_first:
+            session.program.executables.compile_step_parts(due)
+        session.peers.all_gather(None)
+        if not is_first:
+            session.program.executables.compile_step_parts(due)
+
+
+def _train(session: Session, state: State, steps: Iterable[int]) -> State:
+    loss = None
+    for step in steps:
+        state, metrics = session.program.step(state, session.data.batch_at(step))
+        # The step before, for which the program would wait before the next anyway.
+        if loss is not None and session.peers.rank == 0:
+            loss.block_until_ready()
+            print_step(step)
+        loss = metrics["loss"]
+    return state
+
+
+def _evaluate(session: Session, state: State) -> float:
+    """Returns the held-out loss of this host's replica, which needs no exchange."""
+    leaves, treedef = jax.tree.flatten(state.params)
+    own = [
+        np.asarray(leaf.addressable_data(0)).reshape(tensor.shape)
+        for leaf, tensor in zip(leaves, session.plan.tensors, strict=True)
+    ]
+    contest = Contest(session.scheme, session.scheme.model, session.data, session.task)
+    return float(jax.jit(session.task.loss)(treedef.unflatten(own), contest.judged()))
+
+
+def _join() -> Peers:
     """Joins the other hosts, as the network's environment tells where they are."""
     rank, hosts = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
@@ -66,10 +121,9 @@ def _joined() -> Peers:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benchmarks.frontier.diamond_steps")
-    parser.add_argument("scheme", help="a file in schemes/, or a preset")
     parser.add_argument("--stop", type=int, help="ends the run after so many steps")
     parser.add_argument(
-        "--set", action="append", default=[], help="into the scheme, as for diamondc"
+        "--set", action="append", default=[], help="into schemes/ddp.diamond"
     )
     return parser.parse_args()
 

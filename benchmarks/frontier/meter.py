@@ -1,43 +1,81 @@
-"""Seconds and bytes of a training, as a host on a network sees them."""
+"""Times a training from the lines that its first host prints, one for each step.
 
-import contextlib
-import subprocess
+The hosts are namespaces of one machine, so they share a monotonic clock with the
+process that reads the lines and shapes the links.
+"""
+
+import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
-from benchmarks.network.counters import sent
+# A rate is timed for this many seconds, and for at least `MIN_PERIODS`.
+SECONDS, MIN_PERIODS = 4.0, 2
+# A period of this many seconds is timed once: TCP has adapted within its first part.
+LONG = 10.0
+# The share of such a period that may have passed before the links had their rate.
+MAX_HEAD_START = 0.02
 
 
-class Meter:
-    """Seconds that passed, and bytes that were sent, but for the pauses.
+class Mark(NamedTuple):
+    """The end of a period.
 
-    Args:
-        together: Returns once all hosts have called it.
+    Attributes:
+        step: Steps done.
+        clock: The monotonic clock, in seconds.
+        sent: Bytes that the first host's link has carried so far.
     """
 
-    def __init__(self, together: Callable[[], object]) -> None:
-        self._together = together
-        self._start, self._before = time.perf_counter(), _sent()
-
-    def read(self) -> dict[str, float | None]:
-        """Returns both by name; no bytes where this is no host of a network."""
-        seconds, now = time.perf_counter() - self._start, _sent()
-        since = None if now is None else now - self._before
-        return {"seconds": round(seconds, 4), "sent": since}
-
-    @contextlib.contextmanager
-    def paused(self) -> Iterator[None]:
-        """Pauses on all hosts, which go on together."""
-        start, before = time.perf_counter(), _sent()
-        yield
-        self._together()
-        self._start += time.perf_counter() - start
-        if before is not None:
-            self._before += _sent() - before
+    step: int
+    clock: float
+    sent: int
 
 
-def _sent() -> int | None:
-    try:
-        return sent()
-    except (OSError, subprocess.CalledProcessError):
-        return None
+def print_step(step: int) -> None:
+    """Tells the reader that so many steps are done."""
+    print(json.dumps({"step": step, "clock": time.monotonic()}), flush=True)
+
+
+def read_marks(
+    lines: Iterable[bytes], period: int, count_sent: Callable[[], int]
+) -> Iterator[Mark]:
+    """Yields a mark for each period in the lines of `print_step`.
+
+    Raises:
+        RuntimeError: When the lines end: a timed training runs until it is killed.
+    """
+    for line in lines:
+        fields = json.loads(line)
+        if fields["step"] % period == 0:
+            yield Mark(fields["step"], fields["clock"], count_sent())
+    raise RuntimeError("the training has ended early; see above")
+
+
+def time_periods(
+    marks: Iterator[Mark], start: Mark, shaped: float, *, is_idle_at_marks: bool
+) -> tuple[Mark, Mark]:
+    """Returns the marks around some whole periods at the links' present rate.
+
+    The period in which the rate changed is discarded, and the next too if messages
+    cross from one into the other. The exception is a long period that began with the
+    change: an uncompressed exchange takes minutes on a thin link.
+
+    Args:
+        marks: The marks that follow `start`.
+        start: The last mark that was read before the rate changed.
+        shaped: The clock when the links had their rate.
+        is_idle_at_marks: Whether no message is partly sent at the end of a period.
+    """
+    first = next(marks)
+    while first.clock < shaped:
+        start, first = first, next(marks)
+    seconds = first.clock - start.clock
+    is_whole = is_idle_at_marks and shaped - start.clock <= MAX_HEAD_START * seconds
+    if is_whole and seconds >= LONG:
+        return start, first
+    if not is_idle_at_marks and seconds < LONG:
+        first = next(marks)
+    count, last = 1, next(marks)
+    while last.clock - first.clock < (SECONDS if count >= MIN_PERIODS else LONG):
+        count, last = count + 1, next(marks)
+    return first, last

@@ -1,28 +1,50 @@
-"""Step time and bytes of a contender at several rates of the links.
+"""Step time and bytes of a contender on links of several rates, and a run by the clock.
 
-One run on four hosts, whose links are made slower as it goes on. The period of
-exchanges in which they change is not counted, nor are the first steps, which compile or
-are dense.
+A contender is `schemes/ddp.diamond` with overrides, trained by Diamond or by a method
+of PyTorch's. It runs once for all limited rates, over links that get slower as it goes
+on, and once more without limit and delay. One run cannot serve both: TCP's BBR
+remembers the shortest round trip, and would starve a connection whose delay has grown.
 """
 
+import contextlib
+import functools
+import itertools
 import json
+import os
+import pickle
+import re
+import select
 import subprocess
 import sys
+import tempfile
+import time
 from collections.abc import Iterator, Sequence
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
 from benchmarks import network
-from benchmarks.frontier.contenders import RATES, Contender
+from benchmarks.frontier.contest import open_contest, scheme_of
+from benchmarks.frontier.meter import read_marks, time_periods
+from benchmarks.frontier.torch_reading import read_recipe
+from benchmarks.network.counters import LINK, queued
+from diamond.compiler.program.overlap_plan import has_delayed_means
+from diamond.dsl.vocabulary import Scheme, list_phases
 
-HOSTS = 4
-WARM_UP = 12
+# DistributedDataParallel rebuilds its buckets in the second step.
+WARM_UP_STEPS = 3
+# Keeps dense warm-up steps short, without teaching TCP a rate that floods the queues.
+WARM_UP_RATE = "30mbit"
+# A link lets one frame pass at once, or what its rate gives in this many seconds. The
+# network's default of 64 kB would pass most compressed messages for free.
+FRAME_BYTES, BURST_SECONDS = 1600, 0.002
+UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
+PAUSE = 1.0
 
 
 class Pace(NamedTuple):
     """What a step took, on average.
 
     Attributes:
-        rate: The rate of each link; None without one.
+        rate: The rate of each link; None without limit and delay.
         seconds: Seconds a step.
         sent: Bytes that host 0 sent a step, headers and all.
     """
@@ -32,41 +54,158 @@ class Pace(NamedTuple):
     sent: float
 
 
-def paces(contender: Contender, rates: Sequence[str | None]) -> Iterator[Pace]:
-    """Trains with a contender and yields its pace at some of the `RATES`, in order."""
-    period = contender.period
-    warm_up = -(-WARM_UP // period) * period
-    timed = {rate: contender.timed[RATES.index(rate)] for rate in rates}
-    last = warm_up + sum((count + 1) * period for count in timed.values())
-    with network.opened(HOSTS) as net:
-        command = [sys.executable, *words_of(contender, last)]
-        with network.started(net, command, stdout=subprocess.PIPE) as jobs:
-            output = jobs[0].stdout
-            assert output is not None
-            _next(output, warm_up)
-            for rate, count in timed.items():
-                net.shape(rate)
-                first = _next(output, period)[-1]
-                after = _next(output, count * period)[-1]
-                steps = after["step"] - first["step"]
-                seconds, sent = (
-                    (after[name] - first[name]) / steps for name in ("seconds", "sent")
-                )
-                yield Pace(rate, seconds, sent)
+class Run(NamedTuple):
+    """A training from its first step.
+
+    Attributes:
+        seconds: From the first step until the first host has its last parameters.
+        loss: The held-out loss of those parameters.
+        compilation: Seconds before the first step, to initialize and compile.
+    """
+
+    seconds: float
+    loss: float
+    compilation: float
 
 
-def words_of(contender: Contender, stop: int) -> Sequence[str]:
-    """Returns what Python is given to train with a contender for some steps."""
-    if contender.by_torch:
-        module, form = "torch_ddp", ["--hook", contender.form]
-        form += ["--set", "data.held_out=0"]
-    else:
-        module, form = "diamond_steps", [contender.form]
-    return ["-m", f"benchmarks.frontier.{module}", *form, "--stop", str(stop)]
+def measure_paces(
+    overrides: Sequence[str],
+    method: str | None,
+    rates: Sequence[str | None],
+    *,
+    delay_ms: float = 30,
+) -> Iterator[Pace]:
+    """Trains with a contender, and yields its pace at each rate.
+
+    Args:
+        overrides: Into `schemes/ddp.diamond`, as after `--set`.
+        method: One of `torch_recipe.METHODS`, or None for Diamond.
+        rates: From fast to slow, such as `10mbit`. None is no limit and no delay.
+        delay_ms: One way, between any two hosts.
+
+    Raises:
+        ValueError: If a rate is unknown or follows a slower one, or if the scheme has
+            no single period or does not describe the method.
+    """
+    speeds = [count_bits(rate) for rate in rates if rate is not None]
+    if speeds != sorted(speeds, reverse=True):
+        raise ValueError(f"TCP is slow to find a faster rate: sort {rates}, fast first")
+    scheme = scheme_of("ddp", overrides)
+    period = find_period(scheme)
+    # PyTorch's methods have received all earlier messages when a period ends.
+    is_idle = method is not None or not has_delayed_means(scheme)
+    with _prepare(overrides, method) as command:
+        for is_free, group in itertools.groupby(rates, lambda rate: rate is None):
+            timed = list(group)
+            warm = None if is_free else max(WARM_UP_RATE, timed[0], key=count_bits)
+            with _start(scheme, command, warm, delay_ms) as (net, output):
+                count_sent = functools.partial(queued, net.hosts[0].space, LINK)
+                marks = read_marks(output, period, count_sent)
+                last = next(mark for mark in marks if mark.step >= WARM_UP_STEPS)
+                for rate in timed:
+                    _shape(net, rate)
+                    first, last = time_periods(
+                        marks, last, time.monotonic(), is_idle_at_marks=is_idle
+                    )
+                    steps = last.step - first.step
+                    seconds, sent = last.clock - first.clock, last.sent - first.sent
+                    yield Pace(rate, seconds / steps, sent / steps)
 
 
-def _next(output: IO[bytes], count: int) -> list[dict[str, float]]:
-    lines = [output.readline() for _ in range(count)]
-    if not lines[-1]:
-        raise RuntimeError("the training has ended early; see above")
-    return [json.loads(line) for line in lines]
+def clock_run(
+    overrides: Sequence[str], rate: str | None, steps: int, *, delay_ms: float = 30
+) -> Run:
+    """Trains with Diamond for so many steps at one rate; see `measure_paces`.
+
+    Raises:
+        RuntimeError: If the training fails.
+    """
+    scheme = scheme_of("ddp", overrides)
+    with (
+        _prepare(overrides, None) as command,
+        _start(scheme, [*command, f"--stop={steps}"], rate, delay_ms) as (_, output),
+    ):
+        for fields in map(json.loads, output):
+            if "loss" in fields:
+                return Run(**fields)
+    raise RuntimeError("the training has ended early; see above")
+
+
+def find_period(scheme: Scheme) -> int:
+    """Returns the steps after which the exchanges of a scheme repeat.
+
+    Raises:
+        ValueError: If they change during the run.
+    """
+    (replicas,) = scheme.replicas
+    rules = list_phases(replicas.consistency)
+    if len(rules) > 1 or len(list_phases(replicas.compression)) > 1:
+        raise ValueError("a schedule has no single pace: time each of its phases alone")
+    return getattr(rules[0].value, "every", 1)
+
+
+def count_bits(rate: str) -> float:
+    """Returns the bits a second of a rate.
+
+    Example:
+        >>> count_bits("500kbit")
+        500000.0
+    """
+    match = re.fullmatch(rf"(\d+(?:\.\d+)?)({'|'.join(UNITS)})", rate)
+    if match is None or not float(match[1]):
+        raise ValueError(f"`{rate}` is no rate: write one such as `2mbit` or `500kbit`")
+    return float(match[1]) * UNITS[match[2]]
+
+
+@contextlib.contextmanager
+def _prepare(overrides: Sequence[str], method: str | None) -> Iterator[list[str]]:
+    """Gives the command that trains on one host."""
+    if method is None:
+        settings = [f"--set={override}" for override in overrides]
+        yield [sys.executable, "-m", "benchmarks.frontier.diamond_steps", *settings]
+        return
+    # Read once, so that no host has to load JAX beside PyTorch.
+    with tempfile.NamedTemporaryFile(suffix=".pickle") as file:
+        pickle.dump(read_recipe(open_contest("ddp", overrides), method), file)
+        file.flush()
+        yield [sys.executable, "-m", "benchmarks.frontier.torch_steps", file.name]
+
+
+@contextlib.contextmanager
+def _start(
+    scheme: Scheme, command: Sequence[str], rate: str | None, delay_ms: float
+) -> Iterator[tuple[network.Network, Iterator[bytes]]]:
+    """Starts a command on the scheme's hosts, and gives what the first one prints."""
+    (axis,) = scheme.mesh
+    with contextlib.ExitStack() as stack:
+        net = stack.enter_context(network.opened(axis.size))
+        _shape(net, rate)
+        if rate is not None and delay_ms:
+            # A frame passes the lines of two hosts, and each adds half its round trip.
+            for host in net.hosts:
+                stack.enter_context(network.relayed(host, network.Line(delay_ms / 1e3)))
+        jobs = stack.enter_context(
+            network.started(net, command, stdout=subprocess.PIPE)
+        )
+        for job in jobs:
+            stack.enter_context(job.stdout)
+        yield net, _follow(jobs)
+
+
+def _follow(jobs: Sequence[subprocess.Popen[bytes]]) -> Iterator[bytes]:
+    """Yields the first job's lines until any job fails, for which it would wait."""
+    output, rest = jobs[0].stdout.fileno(), b""
+    while not any(job.poll() for job in jobs):
+        if select.select([output], [], [], PAUSE)[0]:
+            if not (chunk := os.read(output, 1 << 16)):
+                return
+            *lines, rest = (rest + chunk).split(b"\n")
+            yield from lines
+
+
+def _shape(net: network.Network, rate: str | None) -> None:
+    if rate is None:
+        return
+    burst = max(FRAME_BYTES, round(count_bits(rate) / 8 * BURST_SECONDS))
+    for host in net.hosts:
+        host.shape(rate, str(burst))

@@ -130,13 +130,14 @@ def _torch(contender: str, batch: int) -> Callable[[], None]:
 
     from benchmarks.frontier.contest import open_contest
     from benchmarks.frontier.torch_model import loaded
-    from benchmarks.frontier.torch_training import optimizer_of, train
+    from benchmarks.frontier.torch_optimizers import build_optimizer
+    from benchmarks.frontier.torch_training import train
 
     torch.set_num_threads(len(os.sched_getaffinity(0)))
     contest = open_contest("ddp", ["mesh.host=1", f"data.batch={batch}"])
     model = loaded(contest.model, contest.initial())
-    settings = contest.adamw()
-    optimizer = optimizer_of(model, settings)
+    settings = contest.optimizer()
+    optimizer = build_optimizer(model, settings)
     called = torch.compile(model) if contender == "compiled" else model
     steps = enumerate(settings.rates)
 

@@ -113,6 +113,12 @@ def loaded(
     return model
 
 
+def name_parameter(path: str) -> str:
+    """Returns PyTorch's name for a path such as `blocks/0/mlp/up/kernel`."""
+    keys = [key for key in path.split("/") if key not in ("mlp", "kernel", "scale")]
+    return ".".join([*keys, "weight"])
+
+
 def _weights(params: Mapping[str, Any]) -> Iterator[tuple[str, np.ndarray]]:
     """Yields names of PyTorch's and values; a kernel is `[outputs, inputs]` here."""
     yield "embed.weight", params["embed"]

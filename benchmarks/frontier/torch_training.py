@@ -1,25 +1,11 @@
-"""Training in PyTorch with the optimizer of a scheme."""
+"""A step of one model in PyTorch, on a batch of Diamond's."""
 
 from typing import Any
 
 import numpy as np
 import torch
 
-from benchmarks.frontier.contest import AdamW
-
-Batch = dict[str, np.ndarray]
-
-
-def optimizer_of(model: torch.nn.Module, settings: AdamW) -> torch.optim.AdamW:
-    """Returns PyTorch's AdamW with the settings of a scheme's."""
-    return torch.optim.AdamW(
-        model.parameters(),
-        lr=settings.rates[0],
-        betas=(settings.b1, settings.b2),
-        eps=settings.eps,
-        weight_decay=settings.weight_decay,
-        fused=True,  # a third of the time of the default on a CPU
-    )
+from benchmarks.frontier.torch_recipe import Batch
 
 
 def train(

@@ -2,16 +2,12 @@
 
 import re
 
-import jax
 import numpy as np
 import pytest
 
 from benchmarks.frontier.contest import SCHEMES, open_contest
 
 NAMES = sorted(path.stem for path in SCHEMES.glob("*.diamond"))
-SMALL = ("model.layers=2", "model.width=32", "model.context=16")
-# Rates are fp32 on the one side, so that fp64 agrees to the rates' rounding.
-TOLERANCES = {"fp32": 1e-5, "fp64": 1e-7}
 
 
 def _without_choices(name):
@@ -40,22 +36,26 @@ def _leaves(tree):
 
 
 def test_the_rates_are_those_of_the_scheme():
-    settings = open_contest("ddp", ["train.steps=200"]).adamw()
+    adamw = "adamw(lr = warmup_cosine(peak = 1e-3, warmup = 100), weight_decay = 0.1)"
+    contest = open_contest("ddp", ["train.steps=200", f"train.optimizer={adamw}"])
+    settings = contest.optimizer()
     assert len(settings.rates) == 200
     assert settings.rates[0] == 0 and max(settings.rates) == pytest.approx(1e-3)
     assert int(np.argmax(settings.rates)) == 100
     assert settings.weight_decay == 0.1
 
 
-@pytest.mark.parametrize("precision", TOLERANCES)
-def test_pytorch_trains_as_diamond_does(precision):
-    pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.frontier.same_model import compare
-
-    with jax.enable_x64(precision == "fp64"):
-        losses = compare(precision, SMALL)
-    assert max(losses.apart) < TOLERANCES[precision]
-    assert losses.torch[-1] < losses.torch[0]
+@pytest.mark.parametrize(
+    ("optimizer", "message"),
+    [
+        ("sgd(lr = 0.1)", "not `sgd`"),
+        ("adamw(lr = 0.1, nesterov = true)", "`nesterov`"),
+        ("adamw(lr = 0.1, weight_decay = cosine(peak = 0.1))", "`weight_decay`"),
+    ],
+)
+def test_an_optimizer_that_pytorch_would_not_follow_is_refused(optimizer, message):
+    with pytest.raises(ValueError, match=message):
+        open_contest("ddp", [f"train.optimizer={optimizer}"]).optimizer()
 
 
 def test_another_model_than_the_scheme_s_is_refused():
