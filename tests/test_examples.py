@@ -59,6 +59,7 @@ SOONER = {
 OF_TOKENS = (
     "experts",
     "hybrid",
+    "muon",
     "pipeline",
     "sequence",
     "tensor",

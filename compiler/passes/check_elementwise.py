@@ -16,6 +16,7 @@ from typing import Any
 
 import jax
 import optax
+from optax.contrib import MuonState
 
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
@@ -72,6 +73,12 @@ def check_elementwise(
     try:
         fingerprints = fingerprint_updates(optimizer, params, analyzer)
     except NotElementwiseError as reason:
+        if not has_server and _contains_muon(optimizer, params):
+            raise ValueError(
+                f"{cause}, but `optax.contrib.muon` needs whole matrices: pass no "
+                "optimizer, and write `optimizer = muon(...)` in the scheme's `train`, "
+                "which puts them together"
+            ) from None
         clipping = "or `optax.clip`" if has_server else "and `clip` of `train`"
         raise ValueError(
             f"{cause}, but this optimizer is not elementwise: {reason}; use one that "
@@ -112,6 +119,14 @@ def check_elementwise(
             f"{cause}, but this optimizer's mask or labeling depends on the "
             f"{traits} of unsharded parameters: {fix}"
         )
+
+
+def _contains_muon(optimizer: optax.GradientTransformation, params: Any) -> bool:
+    def is_muon(node: Any) -> bool:
+        return isinstance(node, MuonState)
+
+    state = jax.eval_shape(optimizer.init, params)
+    return any(map(is_muon, jax.tree.leaves(state, is_leaf=is_muon)))
 
 
 def fingerprint_updates(

@@ -20,6 +20,7 @@ from jax.sharding import PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs, make_abstract_mesh
 from diamond.compiler.exchange.wire import to_hlo_dtype
+from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
@@ -82,7 +83,8 @@ def count_collectives(
     is_local = not has_weights and task.variables is None and not task.gathers_batch
     if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
         return ()
-    clip_collectives = [] if plan.clip is None else _trace_clipping(plan, plan.clip)
+    of_update = [] if plan.clip is None else _trace_clipping(plan, plan.clip)
+    of_update += _trace_optimizer(plan, task, param_shapes)
     partition = find_partition(axes, tensors, task)
     placeholders: tuple[StrategyTraffic, ...] = ()
     if partition is not None:
@@ -93,7 +95,7 @@ def count_collectives(
             StrategyTraffic(partition.name, partition.axis, by_partitioner=True),
         )
         if not has_weights:
-            return (*placeholders, *_group_traffic(plan, clip_collectives))
+            return (*placeholders, *_group_traffic(plan, of_update))
         axes = tuple(axis for axis in axes if axis.name != partition.axis)
         param_shapes = task.abstract_params()
     model = ShardedModel(
@@ -106,8 +108,8 @@ def count_collectives(
         gradients, residuals = model.reduce_compressed(
             gradients, model.init_residuals(params)
         )
-        # The optimizer sends nothing and is skipped, but gathering the updated shards
-        # afterwards (ZeRO stages 1 and 2) must be counted.
+        # The optimizer is traced apart, but gathering the updated shards afterwards
+        # (ZeRO stages 1 and 2) must be counted.
         stored_params = model.to_stored(model.to_owned(params))
         # Omit unread gradients so that DCE removes their collectives, as XLA will.
         pairs = zip(jax.tree.leaves(gradients), tensors, strict=True)
@@ -117,7 +119,7 @@ def count_collectives(
         return loss, used_gradients, residuals, stored_params, variables
 
     collectives = _trace_collectives(plan, step, param_shapes, variables, batch_shapes)
-    return (*placeholders, *_group_traffic(plan, collectives + clip_collectives))
+    return (*placeholders, *_group_traffic(plan, collectives + of_update))
 
 
 def _check_partitioned_loss(task: Task, axis: str) -> None:
@@ -138,6 +140,17 @@ def _trace_clipping(plan: Plan, max_norm: float) -> list[_Collective]:
         max_norm=max_norm,
     )
     return _trace_collectives(plan, clip, to_shapes(plan.local_tensors))
+
+
+def _trace_optimizer(plan: Plan, task: Task, param_shapes: Any) -> list[_Collective]:
+    """Returns what an optimizer sends that needs more than a device's own shards."""
+    if task.sharded_optimizer is None or not any(t.cuts for t in plan.tensors):
+        return []
+    optimizer = task.sharded_optimizer(ParamLayout(plan.axes, plan.tensors))
+    treedef = jax.tree.structure(param_shapes)
+    shards = jax.tree.unflatten(treedef, to_shapes(plan.local_tensors))
+    state = jax.eval_shape(optimizer.init, shards)
+    return _trace_collectives(plan, optimizer.update, shards, state, shards)
 
 
 def _trace_collectives(

@@ -202,7 +202,7 @@ def _trace_shapes(
 
     owned_shapes = _find_owned_shapes(scheme, plan, params)
     strategy = _describe_strictest_sharding(scheme)
-    if task.user_optimizer is not None and strategy is not None:
+    if task.user_optimizer and strategy and task.sharded_optimizer is None:
         check_elementwise(
             task.user_optimizer, params, owned_shapes, strategy, is_stacked=is_stacked
         )

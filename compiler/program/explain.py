@@ -17,6 +17,7 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
+from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
 from diamond.compiler.plan import ITEM_BYTES, TEMPORARIES, MeshAxis, Message, Plan
 from diamond.compiler.plan.exchanges import Exchange
 from diamond.compiler.program.overlap_plan import (
@@ -40,6 +41,7 @@ from diamond.dsl.syntax.printer import format_term
 # Descriptions of per-step traffic, keyed by the last component of its scope name.
 _TRAFFIC_PURPOSES = {
     CLIP_SCOPE: "sums the squared norms of all gradients",
+    OPTIMIZER_SCOPE: "gives each matrix to one device for its update",
     WEIGHT: "sums the weights that the loss is divided by",
     EXAMPLES_SCOPE: "gathers the inputs of the loss and sums their gradients",
     STATISTICS_SCOPE: "computes batch statistics over the examples of all devices",

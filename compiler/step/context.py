@@ -17,6 +17,7 @@ import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 
 from diamond.compiler.exchange.contract import Tree
+from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
@@ -161,7 +162,10 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     partition = find_partition(plan.axes, plan.tensors, task)
     sharding_axes = find_param_sharding_axes(plan.axes, plan.tensors)
     needs_gradient = [tensor.needs_gradient for tensor in plan.tensors]
-    optimizer = with_clipping(task.optimizer, plan.clip, sharding_axes, needs_gradient)
+    optimizer = task.optimizer
+    if task.sharded_optimizer is not None:
+        optimizer = task.sharded_optimizer(ParamLayout(plan.axes, plan.tensors))
+    optimizer = with_clipping(optimizer, plan.clip, sharding_axes, needs_gradient)
     # XLA handles the partitioned axis, so the manually sharded model must not see it.
     xla_axis = partition.axis if partition else None
     manual_axes = tuple(axis for axis in plan.axes if axis.name != xla_axis)

@@ -18,12 +18,14 @@ import optax
 
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
+from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.mean import Mean as Mean
 
 Params = Any
 Batch = Mapping[str, jax.Array]
 BatchShapes = Mapping[str, jax.ShapeDtypeStruct]
 LossFn = Callable[[Params, Batch], jax.Array]
+OptimizerFactory = Callable[[ParamLayout], optax.GradientTransformation]
 Metrics = dict[str, jax.Array]  # "loss" and any auxiliary outputs
 PREDICTED = "diamond.predicted"  # key of the raw predictions in `Task.measure`
 TokenGroups = tuple[tuple[int, ...], ...]  # token positions that are routed together
@@ -154,6 +156,8 @@ class Task(NamedTuple):
             `optimizer` is derived. None if the scheme names the optimizer.
         is_optimizer_named: Whether `user_optimizer` only freezes some parameters and
             leaves the rest to the optimizer named in the scheme.
+        sharded_optimizer: Builds `optimizer` for a device that updates shards, with the
+            same state. None if `optimizer` serves, which must then be elementwise.
         mask_trained: Maps parameters to a tree that is False for the frozen ones. If
             None, they are found by tracing `user_optimizer`.
         pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
@@ -215,6 +219,7 @@ class Task(NamedTuple):
     load_weights: Callable[[Params], Params] | None = None
     has_block_loop: bool = False
     mask_trained: Callable[[Params], Any] | None = None
+    sharded_optimizer: OptimizerFactory | None = None
 
     @property
     def gathers_batch(self) -> bool:

@@ -14,6 +14,7 @@ import jax
 import optax
 
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
+from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import (
@@ -27,6 +28,7 @@ from diamond.compiler.step.task import (
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.metrics import Perplexity
+from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.models.adapters import mask_adapters, restrict_to_adapters
@@ -91,15 +93,20 @@ def build_task(
         ValueError: If the optimizer or precision is incompatible with the parameters.
     """
     is_optimizer_named = optimizer is None
+    joins_shards = is_optimizer_named and train.optimizer.name in JOINS_SHARDS
+
+    def build_named(layout: ParamLayout | None = None) -> optax.GradientTransformation:
+        named = build_optimizer_for(train.optimizer, train.steps, model.dims, layout)
+        return named if train.adapt is None else restrict_to_adapters(named)
+
     if train.adapt is not None:
         # LoRA fine-tuning freezes everything except the adapters.
-        base_optimizer = optimizer or build_optimizer_for(
-            train.optimizer, train.steps, model.dims
-        )
-        optimizer = restrict_to_adapters(base_optimizer)
+        optimizer = restrict_to_adapters(optimizer) if optimizer else build_named()
     if optimizer is None:
-        tx = build_optimizer_for(train.optimizer, train.steps, model.dims)
+        tx = build_named()
         check_mask(train.optimizer, trace_init(model.init))
+    elif joins_shards:  # It reads stacked blocks by the names of their dims.
+        tx = optimizer
     else:
         # A user's optimizer is written for separate blocks, not for stacked ones.
         tx = vmap_over_blocks(optimizer, num_stacked) if num_stacked else optimizer
@@ -117,7 +124,9 @@ def build_task(
     if train.adapt is not None and is_optimizer_named:  # A user's may freeze more.
         task = task._replace(mask_trained=mask_adapters)
     return task._replace(
-        user_optimizer=optimizer, is_optimizer_named=is_optimizer_named
+        user_optimizer=optimizer,
+        is_optimizer_named=is_optimizer_named,
+        sharded_optimizer=build_named if joins_shards else None,
     )
 
 

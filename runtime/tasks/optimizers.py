@@ -17,6 +17,7 @@ import numpy as np
 import optax
 from optax import contrib
 
+from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Signature
 from diamond.dsl.vocabulary.training import Call
@@ -54,13 +55,17 @@ def build_optimizer(call: Call, total_steps: int) -> optax.GradientTransformatio
 
 
 def build_optimizer_for(
-    call: Call, total_steps: int, dims: Any
+    call: Call, total_steps: int, dims: Any, layout: ParamLayout | None = None
 ) -> optax.GradientTransformation:
-    """Like `build_optimizer`, for a model with the given tree of dim names."""
+    """Like `build_optimizer`, for a model with the given tree of dim names.
+
+    With a `layout`, an optimizer of `JOINS_SHARDS` updates one device's shards.
+    """
     optimizer = build_optimizer(call, total_steps)
     if call.name != "muon":
         return optimizer
-    return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, dims=dims)
+    extras = {"dims": dims, "layout": layout}
+    return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, **extras)
 
 
 def build_schedule(call: Call, total_steps: int) -> optax.Schedule:

@@ -16,7 +16,7 @@ from diamond.dsl.legality.finding import (
 )
 from diamond.dsl.legality.timeline import iter_phases, sort_replicas
 from diamond.dsl.vocabulary.models import Mlp, Model, Transformer
-from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE
+from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS, NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
     Expert,
@@ -203,6 +203,8 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
     Each device updates its shard in isolation, so per-tensor norms would be wrong.
     """
     optimizer = scheme.train.optimizer
+    if optimizer.name in JOINS_SHARDS:
+        return
     reason = NOT_ELEMENTWISE.get(optimizer.name)
     for axis, strategy in iter_active_strategies(scheme, object):
         if reason and not isinstance(strategy, Ensemble):

@@ -20,12 +20,16 @@ NOT_ELEMENTWISE: dict[str, str] = {
     "galore": _USES_TENSOR_SHAPES,
     "lamb": _USES_TENSOR_NORMS,
     "lars": _USES_TENSOR_NORMS,
-    "muon": _USES_TENSOR_SHAPES,
+    "muon": "its step depends on whole matrices",
     "noisy_sgd": "its noise depends on the layout of values",
     "novograd": _USES_TENSOR_NORMS,
     "prodigy": _USES_GLOBAL_SUMS,
     "sm3": _USES_TENSOR_SHAPES,
 }
+
+# Those among them that Diamond implements for the shards of a parallelism strategy. A
+# parameter server's shards are flat, and stay out of reach.
+JOINS_SHARDS = frozenset({"muon"})
 
 # Optimizers that never keep a running mean of gradients, whatever their arguments. They
 # are safe with deep gradient compression, which applies momentum itself.

@@ -12,6 +12,7 @@ import jax
 from optax.contrib import MuonDimensionNumbers
 
 from diamond.compiler.parallelism.expert import EXPERT_DIM
+from diamond.compiler.plan import LAYERS
 
 # Along these dims, one tensor holds several matrices.
 _STACKING_DIMS = ("qkv", "kv", "gate", EXPERT_DIM)
@@ -35,6 +36,10 @@ def find_matrix(
         ((0,), (2, 3))
         >>> find_matrix("embed", ("vocab", "embed"), 2)
     """
+    if dims[:1] == (LAYERS,):  # A pipeline's stack of blocks.
+        if matrix := find_matrix(path, dims[1:], rank - 1):
+            return MuonDimensionNumbers(*(tuple(d + 1 for d in ds) for ds in matrix))
+        return None
     if not dims:
         return MuonDimensionNumbers((0,), (1,)) if rank == 2 else None
     *modules, name = path.split("/")
@@ -50,8 +55,7 @@ def find_matrix(
 
 def make_matrix_finder(dims: Any) -> Callable[[Any], Any]:
     """Returns the `muon_weight_dimension_numbers` for a model's tree of dim names."""
-    leaves = jax.tree.leaves_with_path(dims, is_leaf=lambda x: isinstance(x, tuple))
-    dims_by_path = {format_path(keys): names for keys, names in leaves}
+    dims_by_path = list_dims(dims)
 
     def find(keys: tuple[Any, ...], leaf: Any) -> MuonDimensionNumbers | None:
         path = format_path(keys)
@@ -59,6 +63,12 @@ def make_matrix_finder(dims: Any) -> Callable[[Any], Any]:
 
     # By path, since optax passes trees in which some parameters are masked.
     return lambda params: jax.tree.map_with_path(find, params)
+
+
+def list_dims(dims: Any) -> dict[str, tuple[str, ...]]:
+    """Flattens a model's tree of dim names, and keys them by the parameter's path."""
+    leaves = jax.tree.leaves_with_path(dims, is_leaf=lambda x: isinstance(x, tuple))
+    return {format_path(keys): names for keys, names in leaves}
 
 
 def describe_muon(dims: Any, params: Any) -> str:

@@ -115,4 +115,5 @@ def _compute_gram(x: jax.Array) -> jax.Array:
 
 def _evaluate_polynomial(gram: jax.Array, coefficients: jax.Array) -> jax.Array:
     a, b, c = coefficients
-    return a * jnp.eye(len(gram), dtype=gram.dtype) + b * gram + c * (gram @ gram)
+    identity = jnp.eye(len(gram), dtype=gram.dtype)
+    return jnp.add(a * identity, b * gram + c * (gram @ gram))

@@ -8,7 +8,8 @@ m and g are corrected for their bias. `scale` is sqrt(max(1, outputs / inputs)),
 `consistent_rms` sqrt(max(inputs, outputs)).
 
 The arguments, the state and, up to rounding, the updates are those of
-`optax.contrib.muon`. Here all matrices of one shape are orthogonalized together.
+`optax.contrib.muon`. Here matrices of one shape are orthogonalized together. If they
+are sharded, so is m, and `whole_matrices.py` states what is sent.
 
 References: K. Jordan et al., "Muon: an optimizer for hidden layers in neural networks",
 2024; J. Liu et al., "Muon is scalable for LLM training", arXiv 2502.16982, 2025, for
@@ -18,8 +19,6 @@ arXiv 2409.20325, 2024, for `adaptive`.
 
 import functools
 import math
-from collections import defaultdict
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -27,8 +26,14 @@ import jax.numpy as jnp
 import optax
 from optax import contrib
 
+from diamond.compiler.parallelism.whole_matrices import Arrays, ParamLayout
+from diamond.compiler.plan import LAYERS
 from diamond.compiler.step.task import Params
-from diamond.runtime.tasks.muon.matrices import make_matrix_finder
+from diamond.runtime.tasks.muon.matrices import (
+    format_path,
+    list_dims,
+    make_matrix_finder,
+)
 from diamond.runtime.tasks.muon.newton_schulz import PRECONDITIONINGS, orthogonalize
 
 
@@ -36,6 +41,7 @@ def muon(
     learning_rate: optax.ScalarOrSchedule,
     *,
     dims: Any = None,
+    layout: ParamLayout | None = None,
     ns_steps: int = 5,
     beta: float = 0.95,
     eps: float = 1e-8,
@@ -53,6 +59,8 @@ def muon(
 ) -> optax.GradientTransformation:
     """Builds `muon(...)` of a scheme, for a model with the tree of dim names `dims`.
 
+    With a `layout`, it updates one device's shards, inside `shard_map`.
+
     Example:
         >>> params = {"w": jnp.eye(2), "b": jnp.ones(2)}
         >>> sorted(muon(0.02).init(params).inner_states)
@@ -60,6 +68,7 @@ def muon(
     """
     if preconditioning not in PRECONDITIONINGS:
         raise ValueError(f"Unknown preconditioning {preconditioning}")
+    shards = layout or ParamLayout()
     find_matrices = make_matrix_finder(dims)
 
     def label(params: Params) -> Any:
@@ -74,8 +83,10 @@ def muon(
     ) -> tuple[Params, contrib.MuonState]:
         del params
         directions, state = _update_momentum(gradients, state, beta, nesterov)
-        leaves, treedef = jax.tree.flatten(directions)
-        matrices = treedef.flatten_up_to(find_matrices(directions))
+        pairs, treedef = jax.tree.flatten_with_path(directions)
+        arrays = {format_path(keys): x for keys, x in pairs}
+        found = jax.tree.leaves(find_matrices(directions), is_leaf=_is_matrix)
+        matrices = dict(zip(arrays, found, strict=True))
         iterate = functools.partial(
             orthogonalize,
             coefficients=state.ns_coeffs,
@@ -83,15 +94,15 @@ def muon(
             preconditioning=preconditioning,
             eps=eps,
         )
-        updates = _map_matrices(iterate, leaves, matrices)
+        updates = shards.map_matrices(iterate, arrays, matrices)
         if adaptive:
-            updates = [jnp.vdot(x, u) * u for x, u in zip(leaves, updates, strict=True)]
-        updates = [
-            _compute_scale(u.shape, matrix, consistent_rms) * u
-            for u, matrix in zip(updates, matrices, strict=True)
-        ]
+            updates = _scale_by_dual_norms(arrays, updates, dims, shards)
+        leaves = []
+        for path, matrix in matrices.items():
+            shape = shards.get_whole_shape(path, arrays[path])
+            leaves.append(_compute_scale(shape, matrix, consistent_rms) * updates[path])
         state = state._replace(mu=optax.tree.cast(state.mu, mu_dtype))
-        return jax.tree.unflatten(treedef, updates), state
+        return jax.tree.unflatten(treedef, leaves), state
 
     init = contrib.scale_by_muon(mu_dtype=mu_dtype).init
     for_matrices = optax.chain(
@@ -113,6 +124,10 @@ def muon(
     return optax.partition({"muon": for_matrices, "adam": for_others}, label)
 
 
+def _is_matrix(node: Any) -> bool:
+    return isinstance(node, contrib.MuonDimensionNumbers)
+
+
 def _update_momentum(
     gradients: Params, state: contrib.MuonState, beta: float, nesterov: bool
 ) -> tuple[Params, contrib.MuonState]:
@@ -130,6 +145,21 @@ def _update_momentum(
     return directions, state
 
 
+def _scale_by_dual_norms(
+    directions: Arrays, updates: Arrays, dims: Any, shards: ParamLayout
+) -> dict[str, jax.Array]:
+    """Multiplies each parameter's update by its dot product with the direction."""
+    dims_by_path = list_dims(dims)
+    products = {}
+    for path, x in directions.items():
+        # Each layer of a pipeline's stack counts as a parameter.
+        first = 1 if LAYERS in dims_by_path.get(path, ())[:1] else 0
+        summed = tuple(range(first, x.ndim))
+        products[path] = jnp.sum(x.conj() * updates[path], summed, keepdims=True)
+    norms = shards.sum_over_shards(products)
+    return {path: norm * updates[path] for path, norm in norms.items()}
+
+
 def _compute_scale(
     shape: tuple[int, ...], matrix: contrib.MuonDimensionNumbers, rms: float | None
 ) -> float:
@@ -137,26 +167,3 @@ def _compute_scale(
     if rms is None:
         return math.sqrt(max(1, outputs / inputs))
     return rms * math.sqrt(max(inputs, outputs))
-
-
-def _map_matrices(
-    function: Callable[[jax.Array], jax.Array],
-    arrays: list[jax.Array],
-    matrices: list[contrib.MuonDimensionNumbers],
-) -> list[jax.Array]:
-    """Calls `function` once per shape, on a stack `[count, inputs, outputs]`."""
-    groups = defaultdict(list)
-    for index, (x, (inputs, outputs)) in enumerate(zip(arrays, matrices, strict=True)):
-        dims = (*inputs, *outputs)
-        ends = tuple(range(-len(dims), 0))
-        shape = tuple(math.prod(x.shape[d] for d in side) for side in (inputs, outputs))
-        groups[shape, x.dtype].append((index, jnp.moveaxis(x, dims, ends), ends, dims))
-    results = list(arrays)
-    for (shape, _), members in groups.items():
-        stack = function(jnp.concatenate([m[1].reshape(-1, *shape) for m in members]))
-        start = 0
-        for index, x, ends, dims in members:
-            end = start + x.size // math.prod(shape)
-            results[index] = jnp.moveaxis(stack[start:end].reshape(x.shape), ends, dims)
-            start = end
-    return results
