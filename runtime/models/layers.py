@@ -27,6 +27,9 @@ Dims = tuple[str, ...]
 M = TypeVar("M", bound=nnx.Module)
 # Scales the output layer's initialization, so that the loss starts near ln(classes).
 HEAD_INIT_SCALE = 0.1
+# Rows that a transpose reads at once. A first-level cache holds at least 8 lines whose
+# addresses differ by a large power of two.
+STRIP_WIDTH = 8
 
 
 def make_normal_param(
@@ -176,9 +179,15 @@ def transpose_gradient(kernel: jax.Array) -> jax.Array:
 def _transpose_gradient_jvp(
     primals: tuple[jax.Array], tangents: tuple[jax.Array]
 ) -> tuple[jax.Array, jax.Array]:
-    # Without the barriers XLA would cancel the two transposes.
-    transposed = jax.lax.optimization_barrier(tangents[0]).T
-    return primals[0], jax.lax.optimization_barrier(transposed).T
+    # The gradient takes these steps backwards. Transposing it in one step would read by
+    # columns again, so it goes through strips. Without the barriers XLA would merge the
+    # transposes and cancel them.
+    barrier = jax.lax.optimization_barrier
+    fan_in, fan_out = tangents[0].shape
+    width = math.gcd(fan_out, STRIP_WIDTH)
+    strips = barrier(tangents[0]).reshape(fan_in, -1, width).swapaxes(0, 1)
+    transposed = barrier(strips).swapaxes(1, 2).reshape(fan_out, fan_in)
+    return primals[0], barrier(transposed).T
 
 
 def add_in_fp32(x: jax.Array, y: jax.Array) -> jax.Array:

@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.layers.token_blocks import is_long
@@ -65,7 +66,10 @@ class FeedForward(nnx.Module):
         if self.is_gated:
             gate, up = unstack(up, up.ndim - 2)
             return self.down(jax.nn.silu(gate) * up)
-        return self.down(jax.nn.gelu(up))
+        # On CPUs, storing the tanh for the backward pass takes a pass over memory of
+        # its own, which costs more than computing it again.
+        gelu = jax.checkpoint(jax.nn.gelu) if is_traced_for_cpu() else jax.nn.gelu
+        return self.down(gelu(up))
 
 
 def lookup_embeddings(

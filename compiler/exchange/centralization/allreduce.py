@@ -67,7 +67,11 @@ def allreduce(
     route, reason = compressor.route, compressor.reason
     if algorithm == "tree":
         check_power_of_two(wire.size, "algorithm = tree")
-    if algorithm != "auto" and wire.size > 1:
+    if wire.size == 1:
+        # XLA's CPU backend would copy every gradient in an all-reduce of one member.
+        # The barrier keeps it from dropping a codec's cast there and back.
+        wire = wire._replace(sum=jax.lax.optimization_barrier)
+    elif algorithm != "auto":
         # Compressors add with `wire.sum`, so replacing that function is enough.
         wire = wire._replace(sum=partial(_sum_pytree, algorithm=algorithm, wire=wire))
         if route == "sum":

@@ -110,6 +110,18 @@ def test_whole_numbers_keep_their_type_and_empty_leaves_their_shape() -> None:
     assert empty.shape == (4, 0)
 
 
+def test_one_member_runs_no_all_reduce() -> None:
+    def trace_sum(size: int) -> str:
+        mixer = allreduce(wire=mesh_wire("host", size), compressor=_adding())
+        trace = jax.make_jaxpr(
+            lambda x: mixer.mean([x], (), 0), axis_env=[("host", size)]
+        )
+        return str(trace(np.ones(3, np.float32)))
+
+    assert "psum" in trace_sum(2)
+    assert "psum" not in trace_sum(1)
+
+
 def _adding():
     """A compressor that adds leaves as they are."""
 

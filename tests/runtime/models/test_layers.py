@@ -52,10 +52,13 @@ def test_products_have_two_dims_forward_and_backward() -> None:
     assert all(shape.split(">")[0].count("x") == 2 for shape in shapes)
 
 
-def test_the_gradient_by_a_wide_input_is_formed_as_its_transpose() -> None:
-    dense = Dense((64,), (16,), ("mlp", "embed"), std=1.0, use_bias=False)
+@pytest.mark.parametrize(("outputs", "strips"), [(16, "2,64,8"), (12, "3,64,4")])
+def test_the_gradient_by_a_wide_input_is_formed_as_its_transpose(
+    outputs: int, strips: str
+) -> None:
+    dense = Dense((64,), (outputs,), ("mlp", "embed"), std=1.0, use_bias=False)
     x, back = jax.random.normal(jax.random.key(0), (2, 32, 64))
-    back = back[:, :16]
+    back = back[:, :outputs]
 
     def gradient(x: jax.Array, back: jax.Array) -> jax.Array:
         graph, state = nnx.split(dense)
@@ -64,7 +67,8 @@ def test_the_gradient_by_a_wide_input_is_formed_as_its_transpose() -> None:
 
     compiled = jax.jit(gradient).lower(x, back).compile(get_compiler_options())
     np.testing.assert_allclose(compiled(x, back), x.T @ back, atol=1e-4)
-    assert re.search(r"f32\[16,64\]\S* dot\(", compiled.as_text())
+    assert re.search(rf"f32\[{outputs},64\]\S* dot\(", compiled.as_text())
+    assert f"f32[{strips}]" in compiled.as_text()
 
 
 def test_other_backends_than_the_cpu_form_it_as_they_like(

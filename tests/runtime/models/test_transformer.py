@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models import functionalize, make_module_factory
@@ -12,6 +13,8 @@ from diamond.runtime.models.attention import (
     causal_attention,
     compute_rope_freqs,
 )
+from diamond.runtime.models.layers import init_weights
+from diamond.runtime.models.transformer import FeedForward
 
 SHAPE = (2, 6, 3, 4)
 RATES = compute_rope_freqs(Transformer(), SHAPE[3])
@@ -78,3 +81,17 @@ def test_the_order_of_tokens_matters(positions: str) -> None:
     params, run = jax.jit(f.init)(jax.random.key(0)), jax.jit(f.apply)
     last = [run(params, np.array([row]))[0, -1] for row in ([1, 2, 3], [2, 1, 3])]
     assert float(jnp.abs(last[0] - last[1]).max()) > 1e-4
+
+
+def test_only_a_cpu_computes_gelu_again_for_the_gradient(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    mlp = init_weights(FeedForward(Transformer(width=4, mlp="gelu")), nnx.Rngs(0))
+    x, counts, gradients = draw(0), {}, {}
+    for backend in "cpu", "gpu":
+        monkeypatch.setattr(jax, "default_backend", lambda backend=backend: backend)
+        gradient = jax.jit(jax.grad(lambda x: jnp.sum(mlp(x) ** 2)))
+        counts[backend] = gradient.lower(x).as_text().count("stablehlo.tanh")
+        gradients[backend] = gradient(x)
+    assert counts == {"cpu": 2, "gpu": 1}
+    np.testing.assert_allclose(gradients["cpu"], gradients["gpu"], atol=1e-6)
