@@ -3,7 +3,7 @@
     python -m benchmarks.frontier.speed --cores 1
 
 PyTorch runs eagerly, or as `torch.compile` compiles it. The model of the contest, on
-one host: batches of 4 and of 16 sequences. Each contender is a process of its own, held
+one host: batches of 4 and of 32 sequences. Each contender is a process of its own, held
 to the same cores; they take turns, so that none runs beside another and all see the
 machine's drift alike. All keep the memory that they free, as `diamondc` does: XLA
 would else pay for a step's temporary memory anew, a seventh of its time, PyTorch a
@@ -27,7 +27,7 @@ from benchmarks.interleave import Ratio, compared
 from diamond.runtime.devices import keep_memory
 
 CONTENDERS = ("diamond", "eager", "compiled")
-BATCHES = (4, 16)
+BATCHES = (4, 32)
 STEPS = 2
 PAIRS = 11
 
@@ -41,7 +41,7 @@ def main() -> None:
     cores = sorted(os.sched_getaffinity(0))[: arguments.cores]
     os.sched_setaffinity(0, cores)  # which what is started here inherits
     for batch in BATCHES:
-        for other in CONTENDERS[1:]:
+        for other in arguments.against:
             ratio = measure(batch, other, arguments.pairs)
             print(
                 f"{len(cores)} cores, batch {batch:2} x 128, {other:8} "
@@ -152,6 +152,13 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benchmarks.frontier.speed")
     parser.add_argument("--cores", type=int, default=1, help="cores to hold them to")
     parser.add_argument("--pairs", type=int, default=PAIRS, help="pairs of runs")
+    parser.add_argument(
+        "--against",
+        nargs="+",
+        choices=CONTENDERS[1:],
+        default=CONTENDERS[1:],
+        help="PyTorch's ways to time",
+    )
     parser.add_argument("--contender", choices=CONTENDERS, help=argparse.SUPPRESS)
     parser.add_argument("--batch", type=int, default=BATCHES[0], help=argparse.SUPPRESS)
     return parser.parse_args()
