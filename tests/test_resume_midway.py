@@ -63,6 +63,7 @@ QUICK = {
 }
 OTHERS = {
     "progress": (2, "consistency = local(every = 6, delay = 4, progress = keep)"),
+    "tile_topk": (2, "compression = tile_topk(density = 0.2, tile = 8, decay = 0.9)"),
     "bmuf": (2, "consistency = local(every = 3, outer = bmuf, state = reset)"),
     "elastic": (2, "consistency = elastic(every = 3, rho = 0.8)"),
     "pipelined": (2, "consistency = pipelined(delay = 2)"),

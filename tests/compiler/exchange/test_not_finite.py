@@ -19,6 +19,7 @@ from diamond.dsl.vocabulary import (
     Qsgd,
     Sign,
     Ternary,
+    TileTopK,
     TopK,
 )
 from tests.compiler.exchange.members import over_members
@@ -35,6 +36,7 @@ FORMS = (
     Sign(),
     Ternary(),
     TopK(density=0.01),
+    TileTopK(),
     Dgc(density=0.01),
     PowerSgd(rank=2),
     Gradiveq(),

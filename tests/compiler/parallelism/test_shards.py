@@ -13,6 +13,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Sequence,
     Tensor,
+    TileTopK,
     TopK,
     Zero,
 )
@@ -73,7 +74,12 @@ def test_all_of_them_in_fp32() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "compression", [Int8(block=8, feedback=True), TopK(density=0.1)]
+    "compression",
+    [
+        Int8(block=8, feedback=True),
+        TopK(density=0.1),
+        TileTopK(density=0.1, tile=16, transform="dct"),
+    ],
 )
 def test_codecs_see_one_cut(compression) -> None:
     exchange = {

@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary import (
     Sign,
     SlowMo,
     Ternary,
+    TileTopK,
     TopK,
 )
 from tests.compiler.exchange.members import AXIS, over_members
@@ -41,6 +42,7 @@ CODECS = (
     Sign(),
     Ternary(clip=0.0),
     TopK(density=1.0),
+    TileTopK(density=1.0, bits=16),
     RandomK(density=1.0),
     Dgc(density=1.0),
     PowerSgd(),

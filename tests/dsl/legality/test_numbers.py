@@ -1,5 +1,7 @@
 """Rules about numbers: sizes of axes, arguments of a term, what pays."""
 
+from dataclasses import replace
+
 import pytest
 
 from diamond.dsl.legality import check_legality
@@ -20,6 +22,7 @@ from diamond.dsl.vocabulary import (
     RandomK,
     Scheme,
     StaleSynchronous,
+    TileTopK,
     TopK,
     Train,
 )
@@ -85,6 +88,7 @@ def test_arguments_that_do_not_fit(scheme: Scheme) -> None:
         axes(form(Dgc(warmup=100))),
         axes(form(RandomK(density=0.9))),
         axes(form(TopK(density=0.2))),
+        axes(form(TileTopK(density=1.0, bits=8))),
         axes(form(TopK(density=1.0)), size=1),
         axes(when(Asynchronous(compensation="dc", strength=0.1))),
         axes(when(Asynchronous(delays=Delays("constant", 1.0)))),
@@ -123,6 +127,13 @@ def test_two_momenta(optimizer: Call, found: list[str]) -> None:
     [
         (axes(form(TopK(density=0.25))), "D068", "density"),
         (axes(form(Dgc(density=0.5))), "D068", "density"),
+        (axes(form(TileTopK(density=1.0, bits=16))), "D068", "compression"),
+        (axes(form(TileTopK(tile=4, bits=32, at_least=8))), "D068", "compression"),
+        (
+            axes(who(AllReduce("mean", "two_phase"), compression=TileTopK())),
+            "D066",
+            "algorithm",
+        ),
         (axes(form(Gradiveq(slice=8, keep=8))), "D068", "keep"),
         (axes(form(PowerSgd(start=1200))), "D065", "start"),
         (axes(form(Dgc(warmup=1300))), "D065", "warmup"),
@@ -159,6 +170,17 @@ def test_what_has_no_effect(scheme: Scheme, code: str, end: str) -> None:
     [finding] = check_legality(scheme)
     assert (finding.code, finding.severity) == (code, "warning")
     assert finding.path[-1] == end
+
+
+def test_a_decay_needs_a_residual() -> None:
+    findings = check_legality(axes(form(TileTopK(decay=0.9, feedback=False))))
+    assert ("D066", "decay") in [(one.code, one.path[-1]) for one in findings]
+
+
+def test_gradients_may_be_clipped_if_whole_tiles_are_sent() -> None:
+    for density, codes in ((0.1, ["D140"]), (1.0, [])):
+        scheme = axes(form(TileTopK(density)))
+        assert errors(replace(scheme, train=replace(scheme.train, clip=1.0))) == codes
 
 
 def test_two_phase_is_fine_while_a_codec_does_not_gather() -> None:

@@ -44,6 +44,7 @@ CODECS = (
     "sign",
     "onebit",
     "topk",
+    "tile_topk",
     "randomk",
     "dgc",
     "powersgd",
@@ -172,7 +173,7 @@ def test_a_biased_codec_without_feedback_is_warned_of() -> None:
     for word in CODECS:
         codec = without_feedback(term(word, "compression"))
         found = [one.code for one in check_legality(axes(form(codec), optimizer=ADAM))]
-        biased = {"int8", "int4", "sign", "topk", "powersgd"}
+        biased = {"int8", "int4", "sign", "topk", "tile_topk", "powersgd"}
         assert ("D061" in found) == (word in biased)
     assert check_legality(axes(who(Gossip(), compression=Int8(feedback=False)))) == ()
 

@@ -74,6 +74,7 @@ SHARDED = {
     "nesterov": "consistency = local(every = 2, outer = nesterov)",
     "pipelined": "consistency = pipelined(delay = 2)",
     "topk": "compression = topk(density = 0.1, feedback = true)",
+    "tile_topk": "compression = tile_topk(density = 0.2, tile = 8, decay = 0.9)",
     "elastic": "consistency = elastic(every = 2, rho = 0.8)",
 }
 

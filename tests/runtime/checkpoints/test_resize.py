@@ -36,6 +36,7 @@ SLOW = {
     "elastic": "consistency = elastic(every = 3, rho = 0.8)",
     "gossip": "centralization = gossip(topology = chain, push_sum = true)",
     "topk": "compression = topk(density = 0.1, feedback = true)",
+    "tile_topk": "compression = tile_topk(density = 0.2, tile = 8, decay = 0.9)",
     "randomk": "compression = randomk(density = 0.2, feedback = true)",
     "dgc": "compression = dgc(density = 0.03)",
     "powersgd": "compression = powersgd(rank = 2, feedback = true)",

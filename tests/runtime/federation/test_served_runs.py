@@ -76,6 +76,7 @@ def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkey
     [
         (f"{STREAMING}; compression = sign", {"sites": 3, "train": "evaluate = 8"}),
         ("compression = topk(density = 0.2)", {}),
+        (f"{STREAMING}; compression = tile_topk(density = 0.2)", {}),
         ("consistency = pipelined", {}),
         (DILOCO, {"chips": "parallelism { zero over chip }"}),
         ("consistency = local(every = 5, correction = scaffold)", {}),

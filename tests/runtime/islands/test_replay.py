@@ -34,6 +34,11 @@ SCHEMES = {
         "consistency = local(every = 4, outer = bmuf, fragments = 2, delay = 1)\n"
         f"compression = sign(block = 16); {QUORUM}"
     ),
+    "tiles": write_scheme(
+        f"{WEIGHTS}; consistency = local(every = 4, fragments = 2, delay = 1)\n"
+        f"compression = tile_topk(density = 0.2, tile = 8, decay = 0.9); {QUORUM}",
+        data=SITES,
+    ),
     "phases": write_scheme(
         f"consistency = synchronous for 4 steps, "
         f"then local(every = 2, state = average); {QUORUM}"
