@@ -59,6 +59,7 @@ CASES = (
     ("synchronous", "onebit(start = 100)"),
     ("synchronous", "topk(density = 1 %)"),
     ("synchronous", "topk(density = 0.1 %)"),
+    ("synchronous", "tile_topk"),
     ("synchronous", "randomk(density = 1 %)"),
     ("synchronous", "dgc"),
     ("synchronous", "powersgd(rank = 2)"),

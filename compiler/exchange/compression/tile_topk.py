@@ -114,23 +114,67 @@ def tile_topk(
         >>> tile_topk(tensors=[TensorSpec("w", (128, 64), "float32")]).route
         'gather'
     """
-
-    def count_selected(size: int) -> int:
-        return min(size, max(at_least, round(density * size)))
-
-    def change_basis(tiles: jax.Array, inverse: bool = False) -> jax.Array:
-        return transform_tiles(tiles, inverse=inverse) if transform == "dct" else tiles
+    coder = _Coder(density, at_least, bits, transform == "dct", mean == "senders")
 
     def init(values: Leaves) -> TileTopKState:
         return TileTopKState(zeros_like(values) if feedback else None)
 
-    def send(grid: jax.Array, batch: Batch) -> tuple[_Message, jax.Array]:
+    def average(
+        values: Leaves, state: TileTopKState, wire: Wire, pattern: int
+    ) -> tuple[Leaves, TileTopKState]:
+        """Averages the members' largest values and carries over the rest."""
+        del pattern
+        if feedback:
+            values = map_leaves(lambda v, e: decay * e + v, values, state.residual)
+        batches = batch_tiles(tensors, values, tile)
+        sent = [coder.send(batch.to_grid(values), batch) for batch in batches]
+        received = _gather_bytes([message for message, _ in sent], wire.all_gather)
+        means, rests = {}, {}
+        for batch, (_, rest), messages in zip(batches, sent, received, strict=True):
+            grid = coder.receive(messages, batch, wire, rest.dtype)
+            means |= batch.to_leaves(grid, values)
+            rests |= batch.to_leaves(rest, values)
+        indices = range(len(values))
+        residual = [rests.get(index) for index in indices] if feedback else None
+        return [means.get(index) for index in indices], TileTopKState(residual)
+
+    return Compressor(
+        init=init,
+        mean=average,
+        equations=(
+            *_format_equations(density, tile, bits, mean, decay, transform, feedback),
+            *_describe_small_tiles(tensors, tile, density, coder.count_selected),
+        ),
+        route="gather",
+        reason=GATHER_REASON if density < 1 else "each member has its own code",
+        skip_reason=lambda shape: "empty" if 0 in shape else None,
+    )
+
+
+class _Coder(NamedTuple):
+    """Makes and averages the messages of one batch of tiles."""
+
+    density: float
+    at_least: int
+    bits: int
+    has_dct: bool
+    counts_senders: bool
+
+    def count_selected(self, size: int) -> int:
+        """Returns k for a tile of `size` values."""
+        return min(size, max(self.at_least, round(self.density * size)))
+
+    def change_basis(self, tiles: jax.Array, inverse: bool = False) -> jax.Array:
+        """Applies T, or its inverse."""
+        return transform_tiles(tiles, inverse=inverse) if self.has_dct else tiles
+
+    def send(self, grid: jax.Array, batch: Batch) -> tuple[_Message, jax.Array]:
         """Returns the message, and what it leaves of the grid."""
         tiling = batch.tiling
-        size, k = tiling.size, count_selected(tiling.size)
+        size, k = tiling.size, self.count_selected(tiling.size)
 
         def select(tiles: jax.Array) -> tuple[None, Any]:
-            values = change_basis(tiles).reshape(-1, size)
+            values = self.change_basis(tiles).reshape(-1, size)
             if k == size:
                 return None, (None, None, values)
             slots = select_largest(values, k)
@@ -139,25 +183,27 @@ def tile_topk(
 
         def expand(_: None, slots: Any, sent: jax.Array) -> tuple[jax.Array, None]:
             zeros = jnp.zeros((len(sent), tiling.height, tiling.width), sent.dtype)
-            return change_basis(_add_at(zeros, slots, sent), inverse=True), None
+            return self.change_basis(_add_at(zeros, slots, sent), inverse=True), None
 
         _, (slots, bitmaps, values) = map_tiles(select, tiling, grid)
-        codes, levels = encoded = encode_values(values, batch.tile_counts, bits)
+        codes, levels = encoded = encode_values(values, batch.tile_counts, self.bits)
         sent = decode_values(encoded, list_owners(batch.tile_counts)).astype(grid.dtype)
-        if transform == "none" and k < size:
+        if not self.has_dct and k < size:
             rest = add_to_grid(grid, to_indices(slots, size), -sent)
         else:
             rest = grid - map_tiles(expand, tiling, None, slots, sent)[0]
         if k < size:
             slots = elias_fano.pack_planes(slots, elias_fano.choose_split(size, k)[0])
-        packed = codes if levels is None else elias_fano.pack_planes(codes, bits)
+        packed = codes if levels is None else elias_fano.pack_planes(codes, self.bits)
         return _Message(slots, bitmaps, packed, levels), rest
 
-    def receive(messages: _Message, batch: Batch, wire: Wire, dtype: Any) -> jax.Array:
+    def receive(
+        self, messages: _Message, batch: Batch, wire: Wire, dtype: Any
+    ) -> jax.Array:
         """Returns the grid of the mean of all members' messages."""
         tiling = batch.tiling
-        size, k = tiling.size, count_selected(tiling.size)
-        counts_senders = mean == "senders" and k < size
+        size, k = tiling.size, self.count_selected(tiling.size)
+        counts_senders = self.counts_senders and k < size
         prescale, power = make_prescale(wire.size)
         # The values arrive multiplied by these weights; see `Wire.weigh`.
         weights = wire.size * np.array(wire.weights) if wire.weights else 1
@@ -193,48 +239,18 @@ def tile_topk(
             divisor = wire.size
             if counts_senders:
                 total, divisor = total.real, jnp.where(total.imag > 0, total.imag, 1)
-            return change_basis(total * (power / divisor), inverse=True), None
+            return self.change_basis(total * (power / divisor), inverse=True), None
 
         low, bitmaps, codes, levels = messages
         if k < size:
             low = unpack(low, elias_fano.choose_split(size, k)[0])
         if levels is not None:
-            codes = unpack(codes, bits)
+            codes = unpack(codes, self.bits)
         owners = list_owners(batch.tile_counts)[:, None]
         grid: jax.Array = map_tiles(
             average_tiles, tiling, None, low, bitmaps, codes, owners
         )[0]
         return grid
-
-    def average(
-        values: Leaves, state: TileTopKState, wire: Wire, pattern: int
-    ) -> tuple[Leaves, TileTopKState]:
-        """Averages the members' largest values and carries over the rest."""
-        del pattern
-        if feedback:
-            values = map_leaves(lambda v, e: decay * e + v, values, state.residual)
-        batches = batch_tiles(tensors, values, tile)
-        sent = [send(batch.to_grid(values), batch) for batch in batches]
-        received = _gather_bytes([message for message, _ in sent], wire.all_gather)
-        means, rests = {}, {}
-        for batch, (_, rest), messages in zip(batches, sent, received, strict=True):
-            means |= batch.to_leaves(receive(messages, batch, wire, rest.dtype), values)
-            rests |= batch.to_leaves(rest, values)
-        indices = range(len(values))
-        residual = [rests.get(index) for index in indices] if feedback else None
-        return [means.get(index) for index in indices], TileTopKState(residual)
-
-    return Compressor(
-        init=init,
-        mean=average,
-        equations=(
-            *_format_equations(density, tile, bits, mean, decay, transform, feedback),
-            *_describe_small_tiles(tensors, tile, density, count_selected),
-        ),
-        route="gather",
-        reason=GATHER_REASON if density < 1 else "each member has its own code",
-        skip_reason=lambda shape: "empty" if 0 in shape else None,
-    )
 
 
 def _add_at(tiles: jax.Array, slots: jax.Array | None, values: jax.Array) -> jax.Array:

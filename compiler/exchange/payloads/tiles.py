@@ -21,6 +21,7 @@ from diamond.compiler.plan import TensorSpec
 
 # So many values, and their keys or sums, fit in the second-level cache of a CPU.
 _CHUNK_SIZE = 2**16
+# See `batch_tiles`.
 _LARGE_SIZE, _MAX_LARGE_TENSORS = 2**20, 8
 _STACKING_DIMS = ("layers", "expert")
 # A tensor with no other dims than these is the bias of a projection.

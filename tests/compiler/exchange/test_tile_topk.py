@@ -183,3 +183,16 @@ def test_a_prime_side_costs_little_or_is_explained() -> None:
     assert _make(replace(term, at_least=32), shapes).equations[-1] == (
         "small tiles raise the density to 0.5: t0 sends 32 of each 1 x 64"
     )
+
+
+@pytest.mark.slow
+def test_it_lowers_for_accelerators() -> None:
+    compressor = _make(TileTopK(transform="dct"), [(256, 512)])
+    wire = MessageRecorder().wire("host", 4)
+
+    def mean(values):
+        return compressor.mean(values, compressor.init(values), wire, 0)
+
+    traced = jax.jit(mean).trace([jax.ShapeDtypeStruct((256, 512), np.float32)])
+    for platform in ("cuda", "tpu"):
+        assert "callback" not in traced.lower(lowering_platforms=(platform,)).as_text()
