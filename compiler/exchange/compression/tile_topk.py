@@ -129,7 +129,8 @@ def tile_topk(
         batches = batch_tiles(tensors, values, tile)
         sent = [coder.send(batch.to_grid(values), batch) for batch in batches]
         received = _gather_bytes([message for message, _ in sent], wire.all_gather)
-        means, rests = {}, {}
+        means: dict[int, jax.Array] = {}
+        rests: dict[int, jax.Array] = {}
         for batch, (_, rest), messages in zip(batches, sent, received, strict=True):
             grid = coder.receive(messages, batch, wire, rest.dtype)
             means |= batch.to_leaves(grid, values)
@@ -206,8 +207,8 @@ class _Coder(NamedTuple):
         counts_senders = self.counts_senders and k < size
         prescale, power = make_prescale(wire.size)
         # The values arrive multiplied by these weights; see `Wire.weigh`.
-        weights = wire.size * np.array(wire.weights) if wire.weights else 1
-        weights = jnp.full(wire.size, weights, dtype)
+        factors = wire.size * np.array(wire.weights) if wire.weights else 1
+        weights = jnp.full(wire.size, factors, dtype)
 
         def unpack(planes: Any, width: int) -> jax.Array:
             shape = tiling.num_tiles, k
@@ -236,7 +237,7 @@ class _Coder(NamedTuple):
             zeros = jnp.zeros((len(owners), tiling.height, tiling.width), sum_dtype)
             # One member at a time, as a scatter adds duplicates in any order.
             total, _ = jax.lax.scan(add, zeros, (decoded, weights))
-            divisor = wire.size
+            divisor: int | jax.Array = wire.size
             if counts_senders:
                 total, divisor = total.real, jnp.where(total.imag > 0, total.imag, 1)
             return self.change_basis(total * (power / divisor), inverse=True), None
@@ -268,10 +269,11 @@ def _gather_bytes(tree: Any, all_gather: Callable[[jax.Array], jax.Array]) -> An
     parts = [jax.lax.bitcast_convert_type(x, jnp.uint8) for x in arrays]
     gathered = all_gather(jnp.concatenate([part.ravel() for part in parts]))
     pieces = jnp.split(gathered, np.cumsum([part.size for part in parts])[:-1], axis=1)
-    return treedef.unflatten(
+    stacked = [
         jax.lax.bitcast_convert_type(piece.reshape(len(piece), *part.shape), x.dtype)
         for piece, part, x in zip(pieces, parts, arrays, strict=True)
-    )
+    ]
+    return jax.tree.unflatten(treedef, stacked)
 
 
 def _format_equations(

@@ -49,8 +49,8 @@ def encode_values(values: jax.Array, tile_counts: Sequence[int], bits: int) -> E
         [[2.0, 2.0, 8.0]]
     """
     if bits in _FLOATS:
-        largest = float(jnp.finfo(_FLOATS[bits]).max)
-        clipped = jnp.where(jnp.isinf(values), values, values.clip(-largest, largest))
+        limit = float(jnp.finfo(_FLOATS[bits]).max)
+        clipped = jnp.where(jnp.isinf(values), values, values.clip(-limit, limit))
         return Encoded(clipped.astype(_FLOATS[bits]), None)
 
     owners = list_owners(tile_counts)

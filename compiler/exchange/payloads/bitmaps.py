@@ -74,7 +74,7 @@ def take_in_rows(rows: jax.Array, indices: jax.Array) -> jax.Array:
 def add_in_rows(rows: jax.Array, indices: jax.Array, values: jax.Array) -> jax.Array:
     """Adds `values[i, j]` to `rows[i, indices[i, j]]`."""
     if rows.size >= 2**31:
-        return jax.vmap(lambda row, at, v: row.at[at].add(v))(rows, indices, values)
+        return rows.at[jnp.arange(len(rows))[:, None], indices].add(values)
     first = jnp.arange(0, rows.size, rows.shape[1], dtype=jnp.int32)[:, None]
     places = rows.ravel().at[(first + indices).ravel()]
     added = places.add(values.ravel(), wrap_negative_indices=False)

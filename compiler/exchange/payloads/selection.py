@@ -34,7 +34,7 @@ class _Bound(NamedTuple):
 
     level: jax.Array  # [num_tiles, 1]
     words: jax.Array  # uint32[num_tiles, num_words]
-    count: jax.Array  # int32[num_tiles, 1], the number of set bits
+    num_set: jax.Array  # int32[num_tiles, 1]
 
 
 def select_largest(tiles: jax.Array, k: int) -> jax.Array:
@@ -83,7 +83,7 @@ def select_largest(tiles: jax.Array, k: int) -> jax.Array:
             size - level - words + num_words - 1, np.int32(num_words)
         )
         kept = (jnp.uint32(1) << num_kept.astype(jnp.uint32)) - 1
-        return too_few.words | enough.words & kept
+        return jnp.bitwise_or(too_few.words, enough.words & kept)
 
     start = jnp.zeros((num_tiles, 1), jnp.int32)
     chosen, _ = _bisect(
@@ -120,7 +120,7 @@ def _bisect(
 
     def is_open(bounds: tuple[_Bound, _Bound]) -> jax.Array:
         low, high = bounds
-        return jnp.any((low.count > k) & (high.level - low.level > 1))
+        return jnp.any((low.num_set > k) & (high.level - low.level > 1))
 
     def narrow(bounds: tuple[_Bound, _Bound]) -> tuple[_Bound, _Bound]:
         low, high = bounds
@@ -129,6 +129,7 @@ def _bisect(
         count = count_bits(words).sum(axis=1, keepdims=True, dtype=jnp.int32)
         probe = _Bound(level, words, count)
         choose = functools.partial(jnp.where, count >= k)
-        return jax.tree.map(choose, (probe, high), (low, probe))
+        low, high = jax.tree.map(choose, (probe, high), (low, probe))
+        return low, high
 
     return jax.lax.while_loop(is_open, narrow, (enough, too_few))
