@@ -64,6 +64,11 @@ QUICK = {
 OTHERS = {
     "progress": (2, "consistency = local(every = 6, delay = 4, progress = keep)"),
     "tile_topk": (2, "compression = tile_topk(density = 0.2, tile = 8, decay = 0.9)"),
+    "unsent": (
+        2,
+        "consistency = local(every = 2, unsent = keep)\n"
+        "compression = tile_topk(density = 0.1, feedback = false)",
+    ),
     "bmuf": (2, "consistency = local(every = 3, outer = bmuf, state = reset)"),
     "elastic": (2, "consistency = elastic(every = 3, rho = 0.8)"),
     "pipelined": (2, "consistency = pipelined(delay = 2)"),

@@ -137,6 +137,7 @@ def _make_local(
             delay=config.delay,
             merge=config.merge,
             progress=config.progress,
+            unsent=config.unsent,
         )
     correction = NO_CORRECTION
     if config.correction is not None:

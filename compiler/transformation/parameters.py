@@ -29,6 +29,7 @@ _SCHEME_ONLY_OPTIONS = {
     "fragments": _NO_STREAMING,
     "delay": _NO_STREAMING,
     "merge": _NO_STREAMING,
+    "unsent": _NO_STREAMING,
     "progress": _NO_STREAMING,
     "state": "the optimizer's state is not accessible",
     "correction": "the steps between exchanges are not accessible",
@@ -59,8 +60,8 @@ def local(
         centralization: An `AllReduce` that selects the reduction algorithm.
         size: Size of the axis. Required only to call `init` outside `shard_map`.
         unsupported: Always rejected. The remaining options of `diamond.Local`
-            (`fragments`, `delay`, `merge`, `progress`, `state`, `correction`) require
-            `diamond.compile`.
+            (`fragments`, `delay`, `merge`, `progress`, `state`, `correction`, `unsent`)
+            require `diamond.compile`.
 
     Returns:
         A transformation that leaves parameters unchanged between exchanges.

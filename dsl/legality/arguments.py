@@ -14,7 +14,7 @@ from diamond.dsl.vocabulary.compression import Gradiveq, OneBit
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.dsl.vocabulary.traits import is_streaming
+from diamond.dsl.vocabulary.traits import STREAMING_ARGUMENTS, find_streaming_argument
 
 
 def check_arguments(scheme: Scheme) -> Iterator[Finding]:
@@ -91,14 +91,14 @@ def _check_local(local: Local, path: SchemePath) -> Iterator[Finding]:
     """
     every, num_fragments = local.every, local.fragments
     period_label = ((*path, "every"), f"one exchange every {every} steps")
-    if local.correction is not None and is_streaming(local):
+    if local.correction is not None and (argument := find_streaming_argument(local)):
         yield Finding(
             "D058",
             f"`correction = {term_name(local.correction)}` cannot be combined with "
-            "`fragments`, `delay` or `merge`, under which replicas are never equal",
+            f"`{argument}`, under which replicas are never equal",
             (*path, "correction"),
             expected="no `correction`",
-            help="remove it, or remove `fragments`, `delay` and `merge`",
+            help=f"remove it, or remove {STREAMING_ARGUMENTS}",
         )
     if local.progress == "keep" and not local.delay:
         yield Finding(

@@ -40,6 +40,7 @@ GOSSIP_LOCAL_ARGUMENTS = {
     "fragments": 1,
     "delay": 0,
     "merge": 0.0,
+    "unsent": "reset",
     "progress": "merge",
     "correction": None,
 }

@@ -178,12 +178,14 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
     """Warns if error feedback is disabled on a biased codec.
 
     `randomk` is exempt because it is unbiased without feedback. Gossip and majority
-    votes are exempt because they require feedback to be off.
+    votes are exempt because they require feedback to be off, and so does `unsent =
+    keep`, under which the parameters themselves hold what was not sent.
     """
     codecs = [
         segment.compression
-        for segment in iter_segments(scheme, "centralization", "compression")
+        for segment in iter_segments(scheme)
         if not _forbids_feedback(segment.centralization.term)
+        and getattr(segment.consistency.term, "unsent", None) != "keep"
     ]
     codecs += [
         codec

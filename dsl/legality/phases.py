@@ -23,6 +23,7 @@ from diamond.dsl.vocabulary.traits import (
     DIVERGING_RULES,
     GRADIENT_RULES,
     VERSIONED_RULES,
+    find_streaming_argument,
     is_streaming,
 )
 
@@ -148,8 +149,8 @@ def check_changes_after_divergence(scheme: Scheme) -> Iterator[Finding]:
         if not (isinstance(phase.term, DIVERGING_RULES) or is_streaming(phase.term)):
             continue
         reason = NEVER_EQUAL
-        if is_streaming(phase.term):
-            reason += " with `fragments`, `delay` or `merge`"
+        if argument := find_streaming_argument(phase.term):
+            reason += f" with `{argument}`"
         yield Finding(
             "D059",
             f"`{phase.name}` over `{phase.axis}` is followed by another phase at step "

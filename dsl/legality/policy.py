@@ -250,7 +250,8 @@ def _count_evaluated_steps(train: Train, segment: Segment, step: int) -> int:
             is_merged = rule.progress == "merge" and since_sent >= rule.delay
             if is_merged:
                 gaps.append(since_sent - rule.delay)
-            if rule.merge or not is_merged:  # Else nothing is left of what was sent.
+            # Else nothing is left of what was sent.
+            if rule.merge or rule.unsent == "keep" or not is_merged:
                 gaps.append(since_sent)
         if train.evaluate and not isinstance(train.evaluate, Epochs):
             gaps.append(step % train.evaluate)

@@ -121,6 +121,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     onebit.check_phases_before_onebit,
     phases.check_server_changes,
     streaming.check_streaming_conflicts,
+    streaming.check_unsent,
     layers.check_fragment_counts,
     streaming.check_last_fragments,
     consistency.check_nested_periods,

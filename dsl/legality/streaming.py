@@ -2,7 +2,8 @@
 
 Local SGD is *streaming* if it exchanges groups of layers (`fragments`) at staggered
 steps, applies each mean after a `delay`, or only partially `merge`s it, as in Streaming
-DiLoCo (Douillard et al., 2025). The replicas are then never exactly equal.
+DiLoCo (Douillard et al., 2025), or keeps what is `unsent`. The replicas are then never
+exactly equal.
 """
 
 from collections.abc import Iterator
@@ -17,9 +18,15 @@ from diamond.dsl.legality.timeline import (
     iter_phases,
     iter_segments,
 )
+from diamond.dsl.vocabulary.compression import NoCompression, TileTopK
 from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.vocabulary.phases import Auto
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.traits import is_streaming
+from diamond.dsl.vocabulary.traits import (
+    STREAMING_ARGUMENTS,
+    find_streaming_argument,
+    is_streaming,
+)
 
 
 def check_last_fragments(scheme: Scheme) -> Iterator[Finding]:
@@ -123,37 +130,71 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
     """
     loose_segments = [segment for segment in iter_segments(scheme) if segment.is_loose]
     for phase, local in iter_phases(scheme, Local):
-        if not is_streaming(local):
+        argument = find_streaming_argument(local)
+        if argument is None:
             continue
-        streaming_path = (*phase.path, _find_streaming_argument(local))
+        streaming_path = (*phase.path, argument)
         if local.state != "keep":
             yield Finding(
                 "D058",
                 f"`state = {local.state}` of `local` over `{phase.axis}` cannot be "
-                "combined with `fragments`, `delay` or `merge`: with these, the "
-                "replicas are never equal",
+                f"combined with `{argument}`, under which the replicas are never equal",
                 (*phase.path, "state"),
                 expected="`keep`, the default",
-                help="remove `state`, or remove `fragments`, `delay` and `merge`",
+                help=f"remove `state`, or remove {STREAMING_ARGUMENTS}",
                 labels=((streaming_path, "streaming here"),),
             )
         others = (segment for segment in loose_segments if segment.axis != phase.axis)
         if loose := next(others, None):
             yield Finding(
                 "D083",
-                f"`{phase.axis}` exchanges the model in fragments or with a delay, so "
-                f"its replicas are never equal, but `{loose.axis}`, which is "
+                f"with `{argument}`, the replicas over `{phase.axis}` are never equal, "
+                f"but `{loose.axis}`, which is "
                 f"`{loose.algorithm.name}`, needs equal replicas at its exchanges",
                 streaming_path,
                 expected="no other loose axis",
-                help=f"remove `fragments`, `delay` and `merge`, or make `{loose.axis}` "
+                help=f"remove {STREAMING_ARGUMENTS}, or make `{loose.axis}` "
                 "synchronous",
                 labels=(loose.label,),
             )
 
 
-def _find_streaming_argument(local: Local) -> str:
-    """Returns the first argument that enables streaming, to point at in errors."""
-    if local.fragments > 1:
-        return "fragments"
-    return "delay" if local.delay else "merge"
+def check_unsent(scheme: Scheme) -> Iterator[Finding]:
+    """Requires a codec under `unsent = keep` to send some parameters, and only once."""
+    for phase, local in iter_phases(scheme, Local):
+        if local.unsent != "keep":
+            continue
+        codecs = [
+            segment.compression
+            for segment in iter_segments(scheme, "consistency", "compression")
+            if segment.consistency.path == phase.path
+        ]
+        # Uncompressed phases, such as a warm-up, leave nothing unsent.
+        lossy = [codec for codec in codecs if not isinstance(codec.term, NoCompression)]
+        for codec in lossy or codecs[:1]:
+            if conflict := _find_unsent_conflict(codec.term):
+                argument, reason = conflict
+                yield Finding(
+                    "D058",
+                    f"`unsent = keep` cannot be combined with this `{codec.name}` over "
+                    f"`{phase.axis}`: {reason}",
+                    (*phase.path, "unsent"),
+                    expected="`compression = tile_topk(feedback = false)`",
+                    help="change the compression, or remove `unsent`",
+                    labels=(((*codec.path, *argument), "the compression"),),
+                )
+
+
+def _find_unsent_conflict(codec: object) -> tuple[tuple[str, ...], str] | None:
+    """Returns the path within a codec and the reason, if it cannot keep the unsent."""
+    if isinstance(codec, Auto):
+        return None
+    if not isinstance(codec, TileTopK):
+        return (), "the rule is made for the largest values of tiles"
+    if codec.transform != "none":
+        return ("transform",), "each frequency that is sent changes all of a tile"
+    if codec.density == 1:
+        return ("density",), "it sends every parameter"
+    if codec.feedback:
+        return ("feedback",), "the residual would hold the unsent a second time"
+    return None

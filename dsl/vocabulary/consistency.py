@@ -183,7 +183,8 @@ class Local(Consistency):
 
     At an exchange, `outer` applies the replicas' mean change in parameters (the
     pseudo-gradient). `fragments`, `delay` and `merge` enable Streaming DiLoCo
-    (Douillard et al., 2025).
+    (Douillard et al., 2025). With `unsent = keep`, replicas agree only on the
+    parameters that a sparse codec sent, and train on with their own elsewhere.
 
     Example:
         >>> fedavg = Local(every=50)
@@ -226,6 +227,12 @@ class Local(Consistency):
     )
     correction: Correction | None = arg(
         "drift correction for non-IID data", default=None, family="correction"
+    )
+    unsent: str = arg(
+        "handling of the parameters that no replica sent under `tile_topk`: `reset` "
+        "them to the last agreed values, or `keep` each replica's own",
+        default="reset",
+        choices=("reset", "keep"),
     )
 
 

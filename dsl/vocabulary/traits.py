@@ -42,6 +42,9 @@ GOSSIP_RULES: Terms = (Synchronous, Local)
 ADASUM_RULES: Terms = (Synchronous, Local)
 MAJORITY_RULES: Terms = (Synchronous,)
 
+# For messages; see `find_streaming_argument`.
+STREAMING_ARGUMENTS = "`fragments`, `delay`, `merge` and `unsent`"
+
 
 def exchanges_gradients(centralization: object, consistency: object) -> bool:
     """Whether an axis exchanges gradients, not parameters.
@@ -63,10 +66,26 @@ def is_loose(centralization: object, consistency: object) -> bool:
 
 
 def is_streaming(consistency: object) -> bool:
-    """Whether a rule uses Streaming DiLoCo's fragments, delay or partial merging."""
+    """Whether a rule is a `local` whose exchanges leave the replicas different."""
+    return find_streaming_argument(consistency) is not None
+
+
+def find_streaming_argument(consistency: object) -> str | None:
+    """Returns the first argument that makes a rule streaming, if there is one.
+
+    Example:
+        >>> find_streaming_argument(Local(8, delay=2))
+        'delay'
+    """
     if not isinstance(consistency, Local):
-        return False
-    return consistency.fragments > 1 or consistency.delay > 0 or consistency.merge > 0
+        return None
+    is_set = {
+        "fragments": consistency.fragments > 1,
+        "delay": consistency.delay > 0,
+        "merge": consistency.merge > 0,
+        "unsent": consistency.unsent == "keep",
+    }
+    return next((name for name in is_set if is_set[name]), None)
 
 
 def get_exchange_period(centralization: object, consistency: object) -> int | None:

@@ -13,6 +13,11 @@ which is identical on all replicas even if their parameters x_i differ:
 
 With a delay, communication can overlap with the steps before the mean is applied.
 
+With `unsent = keep`, this merge applies only where d is not 0, that is, to the
+parameters that some replica sent. Elsewhere x_i follows the outer step, if that has
+momentum, and otherwise stays. A sparse codec then needs no residual: what was not sent
+remains in a - x_i, and the replica trains on with it instead of waiting for its turn.
+
 Cost: the same traffic as `local`, but at most 1/P of it in any step. Memory: one copy
 of the parameters for a, one for d if there is a delay, one for p with
 `progress = keep`, and the outer optimizer's state.
@@ -67,6 +72,7 @@ def streaming(
     delay: int = 0,
     merge: float = 0.0,
     progress: Literal["merge", "keep"] = "merge",
+    unsent: Literal["reset", "keep"] = "reset",
 ) -> Rule:
     """Returns the consistency rule for one fragment of the model.
 
@@ -77,6 +83,8 @@ def streaming(
         merge: Weight of the local parameters in the merge, in [0, 1].
         progress: Treatment of local updates made during the delay. "merge" weights them
             like the rest of the local parameters, and "keep" preserves them in full.
+        unsent: Whether parameters whose mean displacement is 0 are "reset" to the
+            anchor like the others, or "keep" their distance from it.
 
     Example:
         >>> from diamond.compiler.exchange.outer.average import average
@@ -105,16 +113,25 @@ def streaming(
         # Unlike in `local`, the anchor is never reset to the merged parameters, which
         # may differ between replicas.
         anchor, outer_state = outer.step(state.anchor, mean, state.outer)
-        state = state._replace(anchor=anchor, outer=outer_state)
+        merged = blend(params, anchor, state.snapshot)
+        if unsent == "keep":
+            merged = map_leaves(keep_unsent, merged, params, mean, state.anchor, anchor)
+        return merged, state._replace(anchor=anchor, outer=outer_state)
+
+    def blend(params: Leaves, anchor: Leaves, snapshot: Leaves | None) -> Leaves:
         if keeps_progress:
             # Correct only the snapshot's distance to the new anchor. Later updates
             # are not part of the mean, so they are preserved.
-            gaps = map_leaves(lambda a, p: a - p, anchor, state.snapshot)
-            return map_leaves(lambda x, gap: x + (1 - merge) * gap, params, gaps), state
+            gaps = map_leaves(lambda a, p: a - p, anchor, snapshot)
+            return map_leaves(lambda x, gap: x + (1 - merge) * gap, params, gaps)
         if merge == 0:
-            return anchor, state
-        params = jax.tree.map(lambda x, a: merge * x + (1 - merge) * a, params, anchor)
-        return params, state
+            return anchor
+        return map_leaves(lambda x, a: merge * x + (1 - merge) * a, params, anchor)
+
+    def keep_unsent(
+        merged: jax.Array, x: jax.Array, d: jax.Array, old: jax.Array, new: jax.Array
+    ) -> jax.Array:
+        return jnp.where(d != 0, merged, x + (1 - merge) * (new - old))
 
     def take_snapshot(params: Leaves, state: StreamingState) -> StreamingState:
         """Records the snapshot p, if local progress is kept."""
@@ -146,7 +163,7 @@ def streaming(
         init=init,
         contribute=contribute,
         apply_mean=apply_mean,
-        equations=_format_equations(outer, delay, merge, keeps_progress),
+        equations=_format_equations(outer, delay, merge, keeps_progress, unsent),
         begin=lambda params, state: state._replace(anchor=params),
         pending_means=pending_means if delay else None,
         delay=delay,
@@ -154,7 +171,7 @@ def streaming(
 
 
 def _format_equations(
-    outer: OuterOptimizer, delay: int, merge: float, keeps_progress: bool
+    outer: OuterOptimizer, delay: int, merge: float, keeps_progress: bool, unsent: str
 ) -> tuple[str, ...]:
     """Returns the update in symbols, for `diamondc explain`."""
     lines = ["d = mean[a - x]"]
@@ -167,4 +184,8 @@ def _format_equations(
         when = "the next step" if delay == 1 else f"{delay} steps later"
         lines.append(f"{when}, with this d:")
     lines += [line.replace("x <-", "a <-") for line in outer.equations]
-    return (*lines, f"x <- {merged}")
+    if unsent == "reset":
+        return (*lines, f"x <- {merged}")
+    followed = format_sum((1, "x"), (1 - merge, "(the change of a)"))
+    rest = "x stays" if outer.is_mean else f"x <- {followed}"
+    return (*lines, f"x <- {merged} where d is not 0; elsewhere {rest}")

@@ -10,6 +10,8 @@ member i, a the anchor (the result of the previous exchange), and A the `merge` 
     D steps later:  a   <- outer_step(a, d)            see `outer.py`
                     x_i <- A x_i + (1 - A) a           by default
                     x_i <- x_i + (1 - A) (a - s_i)     if progress = keep
+                    x_i <- x_i + (1 - A) (a - a_old)   instead, where d = 0, if
+                                                       unsent = keep
 
 All members share the anchor, but their parameters generally differ. With P = 1, D = 0
 and A = 0, this is plain `local`.
@@ -90,6 +92,9 @@ def _merge_fragment(
         else:
             # Preserve the local progress made while the message was in flight.
             merged = x + (1 - rule.merge) * (anchor - old.snapshot)
+        if rule.unsent == "keep":
+            followed = x + (1 - rule.merge) * (anchor - old.anchor)
+            merged = np.where(old.pending_mean == 0, followed, merged)
         params[member] = np.where(mask, merged, x)
         rule_states[member] = old._replace(
             anchor=np.where(mask, anchor, old.anchor),

@@ -90,3 +90,13 @@ def test_what_is_done_meanwhile_can_be_kept() -> None:
         "a <- a - d",
         "x <- x + (a - p)",
     )
+
+
+@pytest.mark.parametrize(("unsent", "second"), [("reset", 4.0), ("keep", 1.0)])
+def test_a_parameter_that_nobody_sent(unsent, second) -> None:
+    rule = streaming(every=2, outer=average(), unsent=unsent)
+    state = rule.init([np.array([4.0, 4.0])], None)
+    [x], state = rule.apply_mean([np.ones(2)], [np.array([2.0, 0.0])], None, state)
+    assert x.tolist() == [2.0, second]
+    # Whatever was kept is still owed to the others.
+    assert rule.contribute([x], None, state)[0].tolist() == [0.0, 4.0 - second]

@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary import (
     Scheduled,
     Scheme,
     Synchronous,
+    TileTopK,
     Train,
 )
 from diamond.runtime.reference import ReferenceEngine
@@ -39,6 +40,11 @@ STREAMING = Local(every=4, outer=Nesterov(), fragments=2, delay=1, merge=0.5)
 LATE = Local(every=4, outer=Nesterov(), delay=3)
 ALWAYS = Local(every=4, delay=3, progress="keep")
 IN_TURNS = Local(every=4, fragments=2, delay=2, progress="keep")
+SPARSE = TileTopK(density=0.1, tile=8, bits=1, feedback=False)
+OWN = Local(every=3, outer=Nesterov(0.8, 0.0), delay=2, progress="keep", unsent="keep")
+OWN_MERGED = Local(
+    every=4, outer=Nesterov(), fragments=2, delay=1, merge=0.5, unsent="keep"
+)
 LATER = Scheduled(((Synchronous(), 4), (Pipelined(1), None)))
 STEPS = 12
 
@@ -67,6 +73,8 @@ SCHEMES = {
     "both": (("site", 2, LATE, PLAIN), ("host", 2, Pipelined(1), KEPT)),
     "progress kept": (("site", 4, ALWAYS, KEPT),),
     "one lands, one is sent": (("site", 4, IN_TURNS, KEPT),),
+    "unsent kept": (("site", 4, OWN, SPARSE),),
+    "unsent kept, with momentum": (("site", 2, OWN_MERGED, SPARSE),),
     "a later phase": (("host", 4, LATER, KEPT),),
 }
 
@@ -77,7 +85,7 @@ def _fp64():
         yield
 
 
-@pytest.mark.fast_cases("both")
+@pytest.mark.fast_cases("both", "unsent kept")
 @pytest.mark.parametrize("name", SCHEMES)
 def test_it_is_what_the_reference_computes(name: str) -> None:
     pair = _pair(scheme_of(*SCHEMES[name]))

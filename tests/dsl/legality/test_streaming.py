@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import (
     NoCompression,
     Scheme,
     Synchronous,
+    TileTopK,
     TopK,
     Transformer,
 )
@@ -176,3 +177,28 @@ def test_a_refusal_says_what_to_do_and_survives_pickling() -> None:
     again = pickle.loads(pickle.dumps(refusal))
     assert again.findings == refusal.findings
     assert [one.code for one in again.diagnostics] == ["D087"]
+
+
+SPARSE = TileTopK(feedback=False)
+
+
+@pytest.mark.parametrize(
+    ("codec", "reason"),
+    [
+        (TileTopK(), "a second time"),
+        (replace(SPARSE, transform="dct"), "all of a tile"),
+        (replace(SPARSE, density=1.0), "every parameter"),
+        (TopK(feedback=False), "largest values of tiles"),
+        (NoCompression(), "largest values of tiles"),
+        (then(SPARSE, 4, TileTopK()), "a second time"),
+    ],
+)
+def test_keeping_the_unsent_needs_a_codec_that_leaves_some(codec, reason):
+    scheme = axes(when(Local(4, unsent="keep"), compression=codec))
+    [finding] = [each for each in check_legality(scheme) if each.severity == "error"]
+    assert finding.code == "D058" and reason in finding.message
+
+
+@pytest.mark.parametrize("codec", [SPARSE, then(NoCompression(), 4, SPARSE)])
+def test_parameters_that_hold_the_unsent_need_no_feedback(codec):
+    assert not check_legality(axes(when(Local(4, unsent="keep"), compression=codec)))

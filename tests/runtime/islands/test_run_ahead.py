@@ -31,6 +31,10 @@ SCHEMES = {
         "consistency = local(every = 4, outer = nesterov, delay = 3)",
         model="convnet { channels = 2; stages = 1; norm = none; dropout = 0.2 }",
     ),
+    "unsent": write_scheme(
+        "consistency = local(every = 3, delay = 2, progress = keep, unsent = keep)\n"
+        "compression = tile_topk(density = 0.1, bits = 1, feedback = false)"
+    ),
     "pipelined": write_scheme(f"consistency = pipelined(delay = 2); {SIGNS}"),
     "phases": write_scheme(
         "consistency = pipelined for 4 steps, then local(every = 4, delay = 2)\n"
