@@ -1,73 +1,130 @@
 """The frontier: time to one held-out loss against the bandwidth of the links.
 
-    python -m benchmarks.frontier curves [CONTENDER ...]   # losses by steps
-    python -m benchmarks.frontier paces [CONTENDER ...]    # steps by rates
-    python -m benchmarks.frontier report                   # the table and the plot
+    python -m benchmarks.frontier tune [CONTENDER ...]    # steps to the loss
+    python -m benchmarks.frontier paces [CONTENDER ...]   # step times; needs root
+    python -m benchmarks.frontier repeat [CONTENDER ...]  # the winners' other seeds
+    python -m benchmarks.frontier clock [CONTENDER ...]   # start to target; needs root
+    python -m benchmarks.frontier report                  # the tables and the picture
 
-Time to the loss is steps to the loss, trained without limits of the network, since the
-numbers do not know of it, times the step's time on links of each rate. Every contender
-has the same search over its learning rate, unless `--lr` names some. Presets are judged
-by curves alone. Results are kept in `docs/frontier.json`.
+Results are kept in `docs/frontier.jsonl`, and what is there is not measured again:
+delete its lines to measure anew. `paces` and `clock` need a quiet machine.
 """
 
 import argparse
-from collections.abc import Sequence
+import math
+import os
+import queue
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
+from benchmarks.frontier import tuning
 from benchmarks.frontier.contenders import (
+    BATCHES,
     BY_NAME,
     CONTENDERS,
-    PRESETS,
     RATES,
     Contender,
+    Trial,
+    make_first_trial,
 )
-from benchmarks.frontier.paces import paces
-from benchmarks.frontier.report import write
+from benchmarks.frontier.paces import clock_run, measure_paces
+from benchmarks.frontier.report import write_report
 from benchmarks.frontier.results import Results
-from benchmarks.frontier.training import trained
 
-LEARNING_RATES = (1e-3, 2e-3, 4e-3)
+Entries = Sequence[tuple[Contender, int]]
 BY_RATE = {rate or "unlimited": rate for rate in RATES}
 
 
 def main() -> None:
     """Measures or reports."""
-    arguments = _arguments()
-    results = Results()
-    chosen = [BY_NAME[name] for name in arguments.contenders]
+    arguments, results = _parse_arguments(), Results()
+    contenders = [BY_NAME[name] for name in arguments.contenders] or CONTENDERS
+    entries = [(each, batch) for batch in arguments.batch for each in contenders]
+    rates = [rate for name, rate in BY_RATE.items() if name in arguments.rate]
     match arguments.what:
-        case "curves":
-            for contender in chosen or CONTENDERS + PRESETS:
-                _train(contender, arguments.lr or LEARNING_RATES, results)
+        case "tune":
+            _train(entries, tuning.iter_tuning, results)
         case "paces":
-            if any(contender in PRESETS for contender in chosen):
-                raise SystemExit("presets have curves, and no paces")
-            for contender in chosen or CONTENDERS:
-                for pace in paces(contender, [BY_RATE[r] for r in arguments.rate]):
-                    results.put_pace(contender, pace)
-                    print(contender.name, *pace, flush=True)
+            _time_steps(entries, rates, results)
+        case "repeat":
+            _train(entries, tuning.iter_repeats, results)
+        case "clock":
+            _time_runs(entries, rates, results)
         case "report":
-            print(write(results))
+            print(write_report(results))
 
 
-def _train(contender: Contender, rates: Sequence[float], results: Results) -> None:
-    if contender.learns_as is not None:
-        return
-    for lr in rates:
-        curve = trained(contender, lr)
-        results.add_curve(contender, curve)
-        print(contender.name, lr, curve.points[-1], flush=True)
+def _train(
+    entries: Entries,
+    iter_trials: Callable[[Contender, int, Results], Iterator[Trial]],
+    results: Results,
+) -> None:
+    """Runs the missing trials, one contender on each core."""
+    cores: queue.SimpleQueue[int] = queue.SimpleQueue()
+    for core in os.sched_getaffinity(0):
+        cores.put(core)
+
+    def train(entry: tuple[Contender, int]) -> None:
+        core = cores.get()
+        try:
+            for trial in iter_trials(*entry, results):
+                if results.get_outcome(trial) is None:
+                    results.put_curve(trial, tuning.run_trial(trial, core))
+                    _show(trial, trial.lr, trial.seed, results.get_outcome(trial))
+        finally:
+            cores.put(core)
+
+    with ThreadPoolExecutor(cores.qsize()) as threads:
+        list(threads.map(train, entries))
 
 
-def _arguments() -> argparse.Namespace:
+def _time_steps(
+    entries: Entries, rates: Sequence[str | None], results: Results
+) -> None:
+    for contender, batch in entries:
+        for setting in contender.settings[batch]:
+            trial = make_first_trial(contender, batch)._replace(setting=setting)
+            missing = [r for r in rates if not results.get_pace(*trial[:3], r)]
+            if not missing:
+                continue
+            for pace in measure_paces(trial.overrides, contender.method, missing):
+                results.put_pace(trial, *pace)
+                _show(trial, pace)
+
+
+def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) -> None:
+    """Runs Diamond's winners for as many steps as they took to the target."""
+    for contender, batch in entries:
+        for rate in () if contender.method else rates:
+            trial = tuning.find_winner(contender, batch, rate, results)
+            if trial is None or results.get_clock(trial, rate):
+                continue
+            outcome = results.get_outcome(trial)
+            if outcome is not None and math.isfinite(outcome.steps):
+                run = clock_run(trial.overrides, rate, math.ceil(outcome.steps))
+                results.put_clock(trial, rate, run.seconds, run.loss)
+                _show(trial, rate, run)
+
+
+def _show(trial: Trial, *values: object) -> None:
+    print(trial.contender.name, trial.batch, trial.setting.name, *values, flush=True)
+
+
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "python -m benchmarks.frontier",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("what", choices=("curves", "paces", "report"))
+    parser.add_argument("what", choices=("tune", "paces", "repeat", "clock", "report"))
     parser.add_argument("contenders", nargs="*", choices=[*BY_NAME, []], metavar="NAME")
     parser.add_argument(
-        "--lr", type=float, action="append", help="a peak to train with; all by default"
+        "--batch",
+        type=int,
+        choices=BATCHES,
+        nargs="+",
+        default=BATCHES,
+        help="sequences",
     )
     parser.add_argument(
         "--rate", choices=BY_RATE, nargs="+", default=[*BY_RATE], help="of the links"

@@ -1,11 +1,38 @@
-"""Who takes part, what each trains with, and for how long its pace is taken."""
+"""Who takes part in the contest, and the settings among which each is tuned."""
 
 from typing import NamedTuple
 
-from diamond.dsl.check import presets as known
+from diamond.dsl.check.presets import load_preset
+from diamond.dsl.syntax.printer import format_node
 
-# The links' rates, as `tc` writes them; None is no limit.
-RATES = (None, "100mbit", "10mbit", "2mbit")
+# The links' rates, as `tc` writes them. None is no limit and no delay.
+RATES = (None, "10mbit", "2mbit", "500kbit")
+# Sequences a step, over all four hosts.
+BATCHES = (16, 128)
+SEEDS = (0, 1, 2)
+# The held-out loss to reach, in nats a byte, and the steps after which a run gives up.
+TARGET = 1.85
+MAX_STEPS = {16: 1000, 128: 400}
+MODEL = ("model.layers=3", "model.width=128", "model.heads=2", "model.context=64")
+# The rate stays constant, and a moving average of the parameters is judged. A schedule
+# that decays would have to be tuned for the very step count that is being measured.
+WARMUP_STEPS, AVERAGE_DECAY = 20, 0.95
+OPTIMIZERS = {
+    "adamw": "adamw(lr = {}, b2 = 0.95, weight_decay = 0.1)",
+    "muon": "muon(lr = {}, beta = 0.9, consistent_rms = 0.2, weight_decay = 0.1, "
+    "adam_b2 = 0.95, adam_weight_decay = 0.1)",
+    "sign_sgd": "sign_sgd(lr = {})",
+}
+# The first rate that is tried at the small batch. The large batch starts at twice that.
+FIRST_LR = {"adamw": 1.5e-3, "muon": 5e-3, "sign_sgd": 1.5e-3}
+RULE, CODEC = "replicas.host.consistency", "replicas.host.compression"
+
+
+class Setting(NamedTuple):
+    """How the hosts exchange: a name for tables, and overrides as after `--set`."""
+
+    name: str
+    overrides: tuple[str, ...] = ()
 
 
 class Contender(NamedTuple):
@@ -14,66 +41,119 @@ class Contender(NamedTuple):
     Attributes:
         name: What it is called on the command line.
         title: What it is called in tables.
-        form: A scheme beside this file, a preset of Diamond's, or a hook of PyTorch's.
-        by_torch: Whether PyTorch trains.
-        learns_as: The contender whose curve it is credited with, if not its own: one
-            that forms the same numbers, up to rounding.
-        steps: The length of its run, over which the learning rate decays.
-        period: Steps after which its exchanges repeat.
-        timed: Periods that are timed at each of the `RATES`.
-        settings: What it changes of its scheme, as after `--set`.
+        method: One of `torch_recipe.METHODS`, or None for Diamond.
+        optimizer: A key of `OPTIMIZERS`.
+        settings: For each batch, the first setting and perhaps an alternative.
     """
 
     name: str
     title: str
-    form: str
-    by_torch: bool = False
-    learns_as: str | None = None
-    steps: int = 300
-    period: int = 1
-    timed: tuple[int, ...] = (8, 6, 3, 1)
-    settings: tuple[str, ...] = ()
+    method: str | None
+    optimizer: str
+    settings: dict[int, tuple[Setting, ...]]
 
 
-CONTENDERS = (
-    Contender("torch", "PyTorch DDP", "none", by_torch=True, learns_as="ddp"),
-    Contender("torch-fp16", "PyTorch, fp16", "fp16", by_torch=True, learns_as="ddp"),
-    Contender(
-        "torch-powersgd",
-        "PyTorch, PowerSGD",
-        "powersgd",
-        by_torch=True,
-        steps=600,
-        timed=(8, 6, 6, 4),
-    ),
-    Contender("ddp", "Diamond `ddp`", "ddp"),
-    Contender(
-        "wide", "Diamond `wide`", "wide", steps=350, period=2, timed=(6, 6, 4, 2)
-    ),
-    Contender(
-        "thin", "Diamond `thin`", "thin", steps=500, period=12, timed=(2, 2, 2, 4)
-    ),
-)
+class Trial(NamedTuple):
+    """One training of a contender."""
 
-# The presets are judged by what a smaller model learns in as many steps.
-SMALL = ("model.layers=3", "model.width=128", "model.heads=2", "model.context=64")
-RULE, FORM = "replicas.host.consistency", "replicas.host.compression"
-# What is made for runs a hundred times longer, in proportion.
-SHORTENED = {
-    "post_local_sgd": (f"{RULE}=synchronous for 100 steps, then local(every = 16)",),
-    "diloco": (f"{RULE}.every=50",),
-    "streaming_diloco": (f"{RULE}.every=18", f"{RULE}.fragments=3"),
-    "powersgd": (f"{FORM}.start=10",),
-    "deep_gradient_compression": (f"{FORM}.warmup=30",),
-    "onebit_adam": (f"{FORM}.start=60",),
-}
-PRESETS = tuple(
-    Contender(
-        f"preset-{name}",
-        f"`{name}`",
-        name,
-        settings=(*SMALL, *SHORTENED.get(name, ())),
+    contender: Contender
+    batch: int
+    setting: Setting
+    lr: float
+    seed: int = 0
+
+    @property
+    def overrides(self) -> tuple[str, ...]:
+        """What turns `schemes/ddp.diamond` into this training."""
+        rate = (
+            f"warmup_linear(peak = {self.lr}, warmup = {WARMUP_STEPS}, end = {self.lr})"
+        )
+        optimizer = OPTIMIZERS[self.contender.optimizer].format(rate)
+        # PyTorch's side averages only to be judged, so its paces do not pay for that.
+        average = () if self.contender.method else (f"ema(decay = {AVERAGE_DECAY})",)
+        return (
+            *MODEL,
+            f"data.batch={self.batch}",
+            f"train.optimizer={optimizer}",
+            f"train.steps={MAX_STEPS[self.batch]}",
+            f"train.seed={self.seed}",
+            *(f"train.average={term}" for term in average),
+            *self.setting.overrides,
+        )
+
+
+def make_first_trial(contender: Contender, batch: int) -> Trial:
+    """Returns the trial with which a contender's tuning starts."""
+    lr = FIRST_LR[contender.optimizer] * (1 if batch == BATCHES[0] else 2)
+    return Trial(contender, batch, contender.settings[batch][0], lr)
+
+
+def _change_preset(preset: str, name: str, *changes: str) -> Setting:
+    block = load_preset(preset)
+    assert block is not None
+    clauses = (
+        f"replicas.host.{clause.name.text}={format_node(clause.value)}"
+        for clause in block.statements
     )
-    for name in known.PRESETS
+    return Setting(name, (*clauses, *changes))
+
+
+def _torchft(every: int, delay: int) -> Setting:
+    # The published outer momentum of 0.9 needs more rounds than these runs have.
+    outer = "nesterov(lr = 0.7, momentum = 0.5)"
+    rule = f"local(every = {every}, fragments = 2, delay = {delay}, outer = {outer})"
+    return Setting(f"every {every}", (f"{RULE}={rule}", f"{RULE}.merge=0.5"))
+
+
+def _sparseloco(every: int, k: int) -> Setting:
+    changes = f"{RULE}.every={every}", f"{CODEC}.density={k / 64**2}"
+    return _change_preset("sparseloco", f"every {every}, k = {k}", *changes)
+
+
+def _demo(k: int) -> Setting:
+    changes = (
+        f"{CODEC}.at_least={k}",
+        f"{CODEC}.density={k / 64**2}",
+        f"{CODEC}.bits=16",
+    )
+    return _change_preset("demo", f"k = {k}", *changes)
+
+
+def _diamond(*periods: int) -> tuple[Setting, ...]:
+    return tuple(
+        _change_preset(
+            "sparse_overlap",
+            f"every {every}",
+            f"{RULE}.every={every}",
+            f"{RULE}.delay={every - 1}",
+        )
+        for every in periods
+    )
+
+
+_DDP = dict.fromkeys(BATCHES, (Setting("every step"),))
+_TORCHFT = {
+    16: (_torchft(24, 5), _torchft(96, 20)),
+    128: (_torchft(8, 2), _torchft(32, 5)),
+}
+# The published recipe first. A long step makes room for more frequent exchanges.
+_SPARSELOCO = {
+    16: (_sparseloco(15, 128), _sparseloco(15, 48)),
+    128: (_sparseloco(15, 128), _sparseloco(5, 128)),
+}
+_DEMO = dict.fromkeys(BATCHES, (_demo(32), _demo(8)))
+# Diamond's periods are the shortest that hide a message at 2 and at 0.5 Mbit/s.
+_DIAMOND = {16: _diamond(6, 12), 128: _diamond(2, 3)}
+_DIAMOND_MUON = {16: _diamond(4, 7), 128: _diamond(2, 3)}
+CONTENDERS = (
+    Contender("ddp", "PyTorch DDP, AdamW", "ddp", "adamw", _DDP),
+    Contender("torchft", "torchft, AdamW", "torchft", "adamw", _TORCHFT),
+    Contender("sparseloco", "SparseLoCo, AdamW", "sparseloco", "adamw", _SPARSELOCO),
+    Contender("diamond", "Diamond, AdamW", None, "adamw", _DIAMOND),
+    Contender("ddp-muon", "PyTorch DDP, Muon", "ddp", "muon", _DDP),
+    Contender("torchft-muon", "torchft, Muon", "torchft", "muon", _TORCHFT),
+    Contender("sparseloco-muon", "SparseLoCo, Muon", "sparseloco", "muon", _SPARSELOCO),
+    Contender("diamond-muon", "Diamond, Muon", None, "muon", _DIAMOND_MUON),
+    Contender("demo", "DeMo", "demo", "sign_sgd", _DEMO),
 )
-BY_NAME = {each.name: each for each in CONTENDERS + PRESETS}
+BY_NAME = {contender.name: contender for contender in CONTENDERS}

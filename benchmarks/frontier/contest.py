@@ -4,7 +4,7 @@ PyTorch's side reads them all from the schemes of Diamond's, so that the two can
 differ by an oversight.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,8 +13,9 @@ import numpy as np
 
 import diamond
 from benchmarks.frontier.torch_recipe import AdamW, Muon, Optimizer, SignSgd
+from diamond.compiler.plan import Plan
+from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
-from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.training import Call
 from diamond.runtime.data import Batch, Dataset
@@ -51,6 +52,24 @@ class Contest(NamedTuple):
         """Returns the held-out windows by which all contenders are judged."""
         return {name: value[::JUDGED] for name, value in self.data.held_out().items()}
 
+    def make_judge(self, plan: Plan) -> Callable[[State], float]:
+        """Returns the held-out loss of this process's first replica, given a state.
+
+        It reads the moving average if there is one, and needs no exchange.
+        """
+        loss, windows = jax.jit(self.task.loss), self.judged()
+
+        def judge(state: State) -> float:
+            params = state.params if state.average is None else state.average
+            leaves, treedef = jax.tree.flatten(params)
+            own = [
+                np.asarray(leaf.addressable_data(0)).reshape(tensor.shape)
+                for leaf, tensor in zip(leaves, plan.tensors, strict=True)
+            ]
+            return float(loss(treedef.unflatten(own), windows))
+
+        return judge
+
     def optimizer(self) -> Optimizer:
         """Returns the settings of the optimizer.
 
@@ -74,20 +93,8 @@ class Contest(NamedTuple):
 
 
 def scheme_of(name: str, overrides: Sequence[str] = ()) -> diamond.Scheme:
-    """Returns a contender's scheme.
-
-    Args:
-        name: A file beside this one, without its ending, or a preset of Diamond's: the
-            scheme `ddp` with that preset in its place.
-        overrides: As after `--set`.
-    """
-    file = SCHEMES / f"{name}.diamond"
-    if file.exists():
-        return diamond.load(file, overrides)
-    text = (SCHEMES / "ddp.diamond").read_text(encoding="utf-8")
-    before, after = text.split("include ddp")
-    scheme, _ = load_text(f"{before}include {name}{after}", "", overrides)
-    return scheme
+    """Returns a scheme of `schemes/`, with overrides as after `--set`."""
+    return diamond.load(SCHEMES / f"{name}.diamond", overrides)
 
 
 def open_contest(name: str = "ddp", overrides: Sequence[str] = ()) -> Contest:

@@ -1,11 +1,10 @@
-"""Held-out loss against steps of a scheme, without a network: numbers do not know one.
+"""Trains to a held-out loss without a network, which the numbers do not depend on.
 
-    python -m benchmarks.frontier.curves NAME --set train.optimizer.lr.peak=2e-3
+    python -m benchmarks.frontier.curves --to 1.85 [--method sparseloco] --set ...
 
-A program on four virtual devices of one process gives the numbers that it gives in four
-processes on four hosts, up to the order of sums. Where copies differ, the one that is
-judged is the first host's own, which it has without another exchange. Prints a line of
-JSON an evaluation.
+Diamond runs on four virtual devices, and a method of PyTorch's in four threads. What
+is judged is the moving average of the first host's own parameters, which needs no
+further exchange. Prints `[step, loss]` for each evaluation.
 """
 
 import os
@@ -15,59 +14,74 @@ os.environ.setdefault("XLA_FLAGS", "--xla_force_host_platform_device_count=4")
 
 import argparse
 import json
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 
 import jax
-import jax.numpy as jnp
 
 import diamond
-from benchmarks.frontier.contest import Contest, open_contest
-from diamond.compiler.program.program import Program
-from diamond.compiler.step.state import State
+from benchmarks.frontier.contest import open_contest
+from benchmarks.frontier.torch_recipe import METHODS
 from diamond.runtime.devices import keep_memory
+
+# Returns the held-out loss after a step. It is valid until the next step.
+Judge = Callable[[], float]
+MIN_GAP, MAX_GAP = 4, 50
+
+
+def follow(judges: Iterable[Judge], target: float) -> Iterator[tuple[int, float]]:
+    """Yields steps and losses until one reaches the target, or is not finite.
+
+    An evaluation costs several steps, so they are close together only near the target.
+    """
+    due, before = MIN_GAP * 5, None
+    step, judge = 0, None
+    for step, judge in enumerate(judges, 1):
+        if step < due:
+            continue
+        loss = judge()
+        yield step, loss
+        if loss <= target or not math.isfinite(loss):
+            return
+        gap = MIN_GAP * 3
+        if before is not None and loss < before[1]:
+            # Curves flatten, so a straight line arrives before the curve does.
+            gap = round((loss - target) * (step - before[0]) / (before[1] - loss))
+        due, before = step + min(max(gap, MIN_GAP), MAX_GAP), (step, loss)
+    if judge is not None and (before is None or before[0] < step):
+        yield step, judge()
+
+
+def train_with_diamond(overrides: Sequence[str]) -> Iterator[Judge]:
+    """Takes a step whenever it is advanced."""
+    contest = open_contest("ddp", overrides)
+    program = diamond.compile(contest.scheme, devices=jax.devices())
+    state = program.init(jax.random.key(contest.scheme.train.seed))
+    judge = contest.make_judge(program.plan)
+    for step in range(contest.scheme.train.steps):
+        state, _ = program.step(state, contest.data.batch_at(step))
+        yield partial(judge, state)
 
 
 def main() -> None:
     """Trains and prints the curve."""
-    arguments = _arguments()
-    keep_memory()
-    contest = open_contest(arguments.scheme, arguments.set)
-    for step, loss in curve(contest, arguments.every):
-        print(json.dumps({"step": step, "held_out": loss}), flush=True)
-
-
-def curve(contest: Contest, every: int) -> Iterator[tuple[int, float]]:
-    """Trains, and yields steps and held-out losses."""
-    scheme, data = contest.scheme, contest.data
-    program = diamond.compile(scheme, devices=jax.devices())
-    state = program.init(jax.random.key(scheme.train.seed))
-    for done in range(1, scheme.train.steps + 1):
-        state, _ = program.step(state, data.batch_at(done - 1))
-        if done % every == 0 or done == scheme.train.steps:
-            judged = _first_copy(program, state)
-            yield done, program.evaluate(judged, contest.judged())["loss"]
-
-
-def _first_copy(program: Program, state: State) -> State:
-    """Returns a state in which all copies are the first one's."""
-    if not any(axis.is_loose for axis in program.plan.axes):
-        return state
-
-    def spread(leaf: jax.Array) -> jax.Array:
-        first = jnp.broadcast_to(leaf[:1], leaf.shape)
-        return jax.device_put(first, leaf.sharding)
-
-    return state._replace(params=jax.tree.map(spread, state.params))
-
-
-def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benchmarks.frontier.curves")
-    parser.add_argument("scheme", help="a file in schemes/, or a preset")
-    parser.add_argument("--every", type=int, default=25, help="steps an evaluation")
+    parser.add_argument("--to", type=float, required=True, help="the loss to reach")
+    parser.add_argument("--method", choices=METHODS, help="PyTorch's, not Diamond")
     parser.add_argument(
-        "--set", action="append", default=[], help="into the scheme, as for diamondc"
+        "--set", action="append", default=[], help="into schemes/ddp.diamond"
     )
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    keep_memory()
+    if arguments.method is None:
+        judges = train_with_diamond(arguments.set)
+    else:
+        from benchmarks.frontier.torch_curves import train_with_torch
+
+        judges = train_with_torch(arguments.set, arguments.method)
+    for point in follow(judges, arguments.to):
+        print(json.dumps(point), flush=True)
 
 
 if __name__ == "__main__":

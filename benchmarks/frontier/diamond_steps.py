@@ -58,7 +58,9 @@ def main() -> None:
     run = {"seconds": time.monotonic() - started, "compilation": started - opened}
     jax.block_until_ready(state)  # The others may still need what is being sent.
     if peers.rank == 0:
-        print(json.dumps({**run, "loss": _evaluate(session, state)}), flush=True)
+        contest = Contest(scheme, scheme.model, session.data, session.task)
+        loss = contest.make_judge(session.plan)(state)
+        print(json.dumps({**run, "loss": loss}), flush=True)
     peers.all_gather(None)
 
 
@@ -98,17 +100,6 @@ def _train(session: Session, state: State, steps: Iterable[int]) -> State:
             print_step(step)
         loss = metrics["loss"]
     return state
-
-
-def _evaluate(session: Session, state: State) -> float:
-    """Returns the held-out loss of this host's replica, which needs no exchange."""
-    leaves, treedef = jax.tree.flatten(state.params)
-    own = [
-        np.asarray(leaf.addressable_data(0)).reshape(tensor.shape)
-        for leaf, tensor in zip(leaves, session.plan.tensors, strict=True)
-    ]
-    contest = Contest(session.scheme, session.scheme.model, session.data, session.task)
-    return float(jax.jit(session.task.loss)(treedef.unflatten(own), contest.judged()))
 
 
 def _join() -> Peers:

@@ -1,137 +1,219 @@
-"""The table and the plot of the frontier, from what was measured."""
+"""The tables and the picture of the frontier, from what was measured."""
 
 import math
-from collections.abc import Sequence
+import statistics
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.frontier.contenders import (
+    BATCHES,
     CONTENDERS,
-    PRESETS,
     RATES,
-    SMALL,
+    SEEDS,
+    TARGET,
     Contender,
+    Trial,
 )
-from benchmarks.frontier.contest import SCHEMES, scheme_of
-from benchmarks.frontier.results import FILE, Results, best
-from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.runtime.training.session import open_session
+from benchmarks.frontier.results import FILE, Results
+from benchmarks.frontier.tuning import find_winner, list_tuned
 
 PLOT = FILE.with_suffix(".svg")
-BASELINE = CONTENDERS[0]
-MEGABITS = {"100mbit": 100, "10mbit": 10, "2mbit": 2}
-# No limit, for a logarithmic axis: about what two cores pass on between namespaces.
-UNSHAPED = 2000
+RATE_NAMES = dict(
+    zip(RATES, ("no limit", "10 Mbit/s", "2 Mbit/s", "0.5 Mbit/s"), strict=True)
+)
+COLOURS = {"ddp": "C7", "torchft": "C2", "sparseloco": "C1", "demo": "C4", None: "C0"}
+MISSING = "not measured"
 
 
-def write(results: Results) -> str:
-    """Draws the plot and returns the tables, in Markdown."""
-    loss = target(results)
-    lines = {
-        _label(each, loss, results): times(each, loss, results) for each in CONTENDERS
-    }
-    draw(lines, PLOT)
-    return f"{table(results)}\n\n{_presets(results)}"
+class Steps(NamedTuple):
+    """The steps of a trial's seeds. `is_bound` if one gave up before the target."""
+
+    by_seed: tuple[float, ...]
+    is_bound: bool
+
+    @property
+    def mean(self) -> float:
+        """The mean over the seeds."""
+        return statistics.mean(self.by_seed)
 
 
-def table(results: Results) -> str:
-    """Returns the seconds to the lowest loss that the baseline reaches."""
-    loss = target(results)
-    rows = [_row(each, loss, results) for each in CONTENDERS if results.curves(each)]
-    head = ["", "steps", *(rate or "no limit" for rate in RATES)]
-    lines = [head, ["---"] * len(head), *rows]
-    text = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-    return f"Seconds to a held-out loss of {loss:.3f} nats a byte:\n\n{text}"
+class Time(NamedTuple):
+    """Seconds to the target. `is_bound` if it takes longer by an unknown amount."""
+
+    seconds: float
+    is_bound: bool
 
 
-def target(results: Results) -> float:
-    """Returns the lowest loss at the end of a training of the baseline."""
-    return min(curve.points[-1][1] for curve in results.curves(BASELINE))
+def write_report(results: Results) -> str:
+    """Draws the picture and returns the tables, in Markdown."""
+    draw(results, PLOT)
+    rates = RATE_NAMES.values()
+    tables = (
+        _format_table(["batch", "", *rates], _list_times(results)),
+        _format_table(["batch", "", "", *rates], _list_ratios(results)),
+        _format_table(
+            ["batch", "", "setting", "lr", "steps by seed", "kB", *rates],
+            _list_factors(results),
+        ),
+        _format_table(
+            ["batch", "", "rate", "computed", "clock", "loss"], _list_clocks(results)
+        ),
+    )
+    return "\n\n".join(tables)
 
 
-def times(
-    contender: Contender, loss: float, results: Results
-) -> dict[str | None, float]:
-    """Returns the seconds to a loss by rate, or to the end of a run without it."""
-    steps, _ = _steps(contender, loss, results)
-    return {pace.rate: steps * pace.seconds for pace in results.paces(contender)}
+def collect_steps(trial: Trial, results: Results) -> Steps:
+    """Returns the steps of the seeds that have run."""
+    found = [results.get_outcome(trial._replace(seed=seed)) for seed in SEEDS]
+    outcomes = [outcome for outcome in found if outcome is not None]
+    steps = tuple(min(outcome.steps, outcome.last_step) for outcome in outcomes)
+    return Steps(steps, any(math.isinf(outcome.steps) for outcome in outcomes))
 
 
-def _steps(contender: Contender, loss: float, results: Results) -> tuple[float, bool]:
-    """Returns the steps to a loss and True, or those of the longest run and False."""
-    curves = results.curves(contender)
-    steps = best(loss, curves)
-    if steps is None:
-        return max((curve.steps for curve in curves), default=0), False
-    return steps, True
+def compute_time(
+    contender: Contender, batch: int, rate: str | None, results: Results
+) -> Time | None:
+    """Returns the mean steps times the step time of the setting that wins at a rate."""
+    trial = find_winner(contender, batch, rate, results)
+    if trial is None:
+        return None
+    steps, pace = collect_steps(trial, results), results.get_pace(*trial[:3], rate)
+    assert pace is not None
+    return Time(steps.mean * pace[0], steps.is_bound)
 
 
-def _label(contender: Contender, loss: float, results: Results) -> str:
-    _, is_reached = _steps(contender, loss, results)
-    return contender.title if is_reached else f"{contender.title}, at least"
+def compute_lead(
+    ours: Contender, batch: int, rate: str | None, results: Results
+) -> float | None:
+    """Returns how many times longer the best rival with the same optimizer takes.
+
+    It is None unless all of them were measured.
+    """
+    own = compute_time(ours, batch, rate, results)
+    rivals = [c for c in CONTENDERS if c.method and c.optimizer == ours.optimizer]
+    times = [t for c in rivals if (t := compute_time(c, batch, rate, results))]
+    if own is None or own.is_bound or len(times) < len(rivals):
+        return None
+    return min(time.seconds for time in times) / own.seconds
 
 
-def _row(contender: Contender, loss: float, results: Results) -> Sequence[str]:
-    found, base = times(contender, loss, results), times(BASELINE, loss, results)
-    steps, is_reached = _steps(contender, loss, results)
-    if not is_reached:
-        least = {rate: f"> {math.floor(value):,}" for rate, value in found.items()}
-        cells = [least.get(rate, "not measured") for rate in RATES]
-        return [contender.title, f"> {steps}", *cells]
-    cells = [
-        f"{found[rate]:,.0f} ({base[rate] / found[rate]:.3g}x)"
-        if rate in found
-        else "not measured"
-        for rate in RATES
+def compute_share(
+    ours: Contender, batch: int, rate: str | None, results: Results
+) -> float | None:
+    """Returns the speed as a share of synchronous training's on a free network.
+
+    That takes DDP's steps, each as long as Diamond's shortest step without a limit.
+    """
+    own = compute_time(ours, batch, rate, results)
+    [ddp] = [
+        c for c in CONTENDERS if (c.method, c.optimizer) == ("ddp", ours.optimizer)
     ]
-    return [contender.title, f"{steps:.0f}", *cells]
+    tuned = list_tuned(ddp, batch, results)
+    paces = [results.get_pace(ours, batch, each, None) for each in ours.settings[batch]]
+    if own is None or own.is_bound or not tuned or not any(paces):
+        return None
+    step = min(pace[0] for pace in paces if pace)
+    return collect_steps(tuned[0][0], results).mean * step / own.seconds
 
 
-def _presets(results: Results) -> str:
-    """Returns what each preset has learned at the end of the baseline's steps."""
-    lines = ["| preset | loss | bytes a step, full model |", "|---|---|---|"]
-    for each in PRESETS:
-        ends = [curve.points[-1][1] for curve in results.curves(each)]
-        if ends:
-            sent = format_bytes(_planned(each))
-            lines.append(f"| {each.title} | {min(ends):.3f} | {sent} |")
-    return f"After {BASELINE.steps} steps of the smaller model:\n\n" + "\n".join(lines)
+def _iter_entries(results: Results) -> Iterator[tuple[Contender, int]]:
+    entries = ((contender, batch) for batch in BATCHES for contender in CONTENDERS)
+    return (entry for entry in entries if list_tuned(*entry, results))
 
 
-def _planned(contender: Contender) -> float:
-    """Returns what a host sends a step with the full model, on average over the run."""
-    changed = [each for each in contender.settings if each not in SMALL]
-    settings = [f"train.steps={contender.steps}", *changed]
-    scheme = scheme_of(contender.form, settings)
-    return open_session(scheme, SCHEMES, engine=None).plan.wire_bytes()["host"]
+def _list_times(results: Results) -> Iterator[list[object]]:
+    for contender, batch in _iter_entries(results):
+        times = [compute_time(contender, batch, rate, results) for rate in RATES]
+        yield [
+            batch,
+            contender.title,
+            *(_format_count(*t) if t else MISSING for t in times),
+        ]
 
 
-def draw(times: dict[str, dict[str | None, float]], path: Path) -> None:
-    """Draws the seconds to the loss against the links' rate, both logarithmic."""
+def _list_ratios(results: Results) -> Iterator[list[object]]:
+    measures = (
+        ("lead", compute_lead, ".2f"),
+        ("of a free network", compute_share, ".0%"),
+    )
+    for name, compute, form in measures:
+        for contender, batch in _iter_entries(results):
+            if contender.method is None:
+                ratios = [compute(contender, batch, rate, results) for rate in RATES]
+                cells = [format(x, form) if x else MISSING for x in ratios]
+                yield [batch, contender.title, name, *cells]
+
+
+def _list_factors(results: Results) -> Iterator[list[object]]:
+    for contender, batch in _iter_entries(results):
+        for trial, _ in list_tuned(contender, batch, results):
+            steps = collect_steps(trial, results)
+            counts = ", ".join(f"{count:,.0f}" for count in steps.by_seed)
+            paces = [results.get_pace(*trial[:3], rate) for rate in RATES]
+            yield [
+                *(batch, contender.title, trial.setting.name, f"{trial.lr:g}"),
+                f"> {counts}" if steps.is_bound else counts,
+                f"{paces[-1][1] / 1e3:,.1f}" if paces[-1] else "",
+                *(f"{pace[0]:.3g}" if pace else "" for pace in paces),
+            ]
+
+
+def _list_clocks(results: Results) -> Iterator[list[object]]:
+    for contender, batch in _iter_entries(results):
+        for trial, outcome in list_tuned(contender, batch, results):
+            for rate, name in RATE_NAMES.items():
+                run, pace = (
+                    results.get_clock(trial, rate),
+                    results.get_pace(*trial[:3], rate),
+                )
+                if run and pace:
+                    computed = math.ceil(outcome.steps) * pace[0]
+                    yield [batch, contender.title, name, f"{computed:.1f}", *run]
+
+
+def _format_count(value: float, is_bound: bool) -> str:
+    return f"> {math.floor(value):,}" if is_bound else f"{value:,.0f}"
+
+
+def _format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    lines = [head, ["---"] * len(head), *rows]
+    return "\n".join(f"| {' | '.join(map(str, cells))} |" for cells in lines)
+
+
+def draw(results: Results, path: Path) -> None:
+    """Draws the seconds to the target against the rate, a panel for each batch."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
 
     mpl.rcParams["svg.hashsalt"] = "frontier"  # the same figures, the same file
-    figure = Figure(figsize=(7, 4.2), layout="constrained")
-    axes = figure.subplots()
-    for title, seconds in times.items():
-        if not seconds:
-            continue
-        rates = [UNSHAPED if rate is None else MEGABITS[rate] for rate in seconds]
-        form = "--" if title.startswith("PyTorch") else "-"
-        axes.plot(
-            rates,
-            list(seconds.values()),
-            form,
-            marker="o",
-            label=title.replace("`", ""),
+    mpl.rcParams["svg.fonttype"] = "none"
+    entries = list(_iter_entries(results))
+    batches = sorted({batch for _, batch in entries}) or [BATCHES[0]]
+    figure = Figure(figsize=(4 + 3.5 * len(batches), 4.4), layout="constrained")
+    axes = figure.subplots(1, len(batches), sharey=True, squeeze=False)[0]
+    panels = dict(zip(batches, axes, strict=True))
+    for contender, batch in entries:
+        times = [compute_time(contender, batch, rate, results) for rate in RATES]
+        panels[batch].plot(
+            [time.seconds if time else math.nan for time in times],
+            "--" if contender.optimizer == "muon" else "-",
+            color=COLOURS[contender.method],
+            linewidth=1.2 if contender.method else 2.5,
+            marker=".",
+            label=contender.title,
         )
-    axes.set(
-        xscale="log", yscale="log", xlabel="each host's link, Mbit/s", ylabel="seconds"
+        for index, time in enumerate(times):
+            if time and time.is_bound:
+                panels[batch].plot(
+                    index, time.seconds, "^", color=COLOURS[contender.method]
+                )
+    for batch, panel in panels.items():
+        panel.set(yscale="log", title=f"{batch} sequences a step")
+        panel.set_xticks(range(len(RATES)), RATE_NAMES.values())
+        panel.grid(alpha=0.3)
+    axes[0].set_ylabel(f"seconds to a loss of {TARGET} (triangles: at least)")
+    figure.legend(
+        *axes[0].get_legend_handles_labels(), loc="outside right", frameon=False
     )
-    axes.set_xticks(
-        [*MEGABITS.values(), UNSHAPED], [*map(str, MEGABITS.values()), "no limit"]
-    )
-    axes.set_title("Time to one held-out loss, four hosts")
-    axes.grid(alpha=0.3)
-    axes.legend(frameon=False)
     figure.savefig(path, metadata={"Date": None})

@@ -1,86 +1,101 @@
-"""What was measured, in one file of JSON, from which tables and plots are made."""
+"""What was measured, as JSON lines, so that the contest can go on after a stop."""
 
 import json
+import math
+import threading
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.frontier.contenders import Contender
-from benchmarks.frontier.paces import Pace
+from benchmarks.frontier.contenders import TARGET, Contender, Setting, Trial
 
-FILE = Path(__file__).parents[2] / "docs" / "frontier.json"
+FILE = Path(__file__).parents[2] / "docs" / "frontier.jsonl"
+Points = list[tuple[int, float]]
 
 
-class Curve(NamedTuple):
-    """A training without limits of the network.
+class Outcome(NamedTuple):
+    """How a trial ended. Better outcomes sort first.
 
     Attributes:
-        lr: The peak of the learning rate.
-        steps: The length of the run, over which the rate decays.
-        points: Steps done, and the held-out loss then.
+        steps: Steps to the target, or infinity if it was not reached.
+        loss: The last held-out loss.
+        last_step: Steps that were trained.
     """
 
-    lr: float
-    steps: int
-    points: list[tuple[int, float]]
+    steps: float
+    loss: float
+    last_step: int
 
 
 class Results:
-    """The results of all contenders, by name."""
+    """The measurements so far. A later line replaces an earlier one of the same key."""
 
     def __init__(self, path: Path = FILE) -> None:
-        self._path = path
-        found: dict[str, Any] = json.loads(path.read_text()) if path.exists() else {}
-        self._found = found
+        self._path, self._lock = path, threading.Lock()
+        lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+        self._values = {tuple(row[:-1]): row[-1] for row in map(json.loads, lines)}
 
-    def curves(self, contender: Contender) -> list[Curve]:
-        """Returns the trainings of a contender, or of the one that it learns as."""
-        name = contender.learns_as or contender.name
-        return [Curve(*each) for each in self._of(name)["curves"]]
+    def get_outcome(self, trial: Trial) -> Outcome | None:
+        """Returns how a trial ended, or None if it has not run."""
+        points = self._values.get(_name_trial("curve", trial))
+        if points is None:
+            return None
+        last_step, loss = points[-1]
+        steps = count_steps_to(TARGET, points)
+        return Outcome(steps, loss if math.isfinite(loss) else math.inf, last_step)
 
-    def paces(self, contender: Contender) -> list[Pace]:
-        """Returns what its steps took, rate by rate."""
-        return [Pace(*each) for each in self._of(contender.name)["paces"]]
+    def put_curve(self, trial: Trial, points: Points) -> None:
+        """Keeps the held-out losses of a trial."""
+        self._put(_name_trial("curve", trial), [(s, round(x, 4)) for s, x in points])
 
-    def add_curve(self, contender: Contender, curve: Curve) -> None:
-        """Adds a training, in place of an earlier one of the same rate and length."""
-        curves = self._of(contender.name)["curves"]
-        curves[:] = [each for each in curves if each[:2] != list(curve[:2])]
-        curves.append(list(curve))
-        self._write()
+    def get_pace(
+        self, contender: Contender, batch: int, setting: Setting, rate: str | None
+    ) -> tuple[float, float] | None:
+        """Returns the seconds and the bytes of a step, or None if not measured."""
+        pace = self._values.get(("pace", contender.name, batch, setting.name, rate))
+        return None if pace is None else (pace[0], pace[1])
 
-    def put_pace(self, contender: Contender, pace: Pace) -> None:
-        """Keeps what the steps of a contender took, in place of an earlier result."""
-        paces = self._of(contender.name)["paces"]
-        paces[:] = [each for each in paces if each[0] != pace.rate]
-        paces.append(list(pace))
-        self._write()
+    def put_pace(
+        self, trial: Trial, rate: str | None, seconds: float, sent: float
+    ) -> None:
+        """Keeps what a step takes, which holds for every rate of learning and seed."""
+        key = "pace", trial.contender.name, trial.batch, trial.setting.name, rate
+        self._put(key, (round(seconds, 4), round(sent)))
 
-    def _of(self, name: str) -> dict[str, list[Any]]:
-        return self._found.setdefault(name, {"curves": [], "paces": []})  # type: ignore[no-any-return]
+    def get_clock(self, trial: Trial, rate: str | None) -> tuple[float, float] | None:
+        """Returns the seconds and the last loss of a run by the clock, or None."""
+        run = self._values.get((*_name_trial("clock", trial), rate))
+        return None if run is None else (run[0], run[1])
 
-    def _write(self) -> None:
-        self._path.write_text(json.dumps(self._found, indent=1) + "\n")
+    def put_clock(
+        self, trial: Trial, rate: str | None, seconds: float, loss: float
+    ) -> None:
+        """Keeps a run from its first step to the step of the target."""
+        self._put(
+            (*_name_trial("clock", trial), rate), (round(seconds, 2), round(loss, 4))
+        )
+
+    def _put(self, key: tuple[Any, ...], value: Any) -> None:
+        with self._lock, self._path.open("a", encoding="utf-8") as file:
+            file.write(json.dumps([*key, value]) + "\n")
+            self._values[key] = value
 
 
-def steps_to(loss: float, curve: Curve) -> float | None:
-    """Returns after how many steps a loss is reached for the first time, or None.
+def _name_trial(kind: str, trial: Trial) -> tuple[Any, ...]:
+    contender, batch, setting, lr, seed = trial
+    return kind, contender.name, batch, setting.name, lr, seed
+
+
+def count_steps_to(target: float, points: Points) -> float:
+    """Returns the steps after which a loss is first reached, or infinity.
 
     Example:
-        >>> steps_to(2.5, Curve(1e-3, 20, [(10, 3.0), (20, 2.0)]))
+        >>> count_steps_to(2.5, [(10, 3.0), (20, 2.0)])
         15.0
     """
-    before: tuple[int, float] | None = None
-    for step, value in curve.points:
-        if value <= loss:
-            if before is None:
+    for index, (step, loss) in enumerate(points):
+        if loss <= target:
+            if index == 0:
                 return float(step)
-            done, last = before
-            return done + (step - done) * (last - loss) / (last - value)
-        before = (step, value)
-    return None
-
-
-def best(loss: float, curves: list[Curve]) -> float | None:
-    """Returns the fewest steps in which one of several trainings reaches a loss."""
-    found = [steps for each in curves if (steps := steps_to(loss, each)) is not None]
-    return min(found, default=None)
+            done, last = points[index - 1]
+            return done + (step - done) * (last - target) / (last - loss)
+    return math.inf

@@ -21,14 +21,13 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import diamond
+from benchmarks.frontier.contenders import CODEC, MODEL, RULE
 from benchmarks.frontier.contest import Contest, open_contest
 from benchmarks.frontier.torch_curves import evaluate, train_in_threads
 from benchmarks.frontier.torch_model import loaded
 from benchmarks.frontier.torch_reading import read_recipe
 
 TYPES = {"fp32": torch.float32, "fp64": torch.float64}
-SMALL = ("model.layers=3", "model.width=128", "model.heads=2", "model.context=64")
-RULE, FORM = "replicas.host.consistency", "replicas.host.compression"
 RATE = "lr = warmup_cosine(peak = 2e-3, warmup = 2 steps, end = 1e-3)"
 ADAMW = f"train.optimizer=adamw({RATE}, weight_decay = 0.1)"
 MUON = f"train.optimizer=muon({RATE}, weight_decay = 0.1, consistent_rms = 0.2)"
@@ -39,11 +38,11 @@ STREAMING = (
 )
 SPARSELOCO = (
     f"{RULE}=local(every = 3, outer = nesterov(lr = 0.8, momentum = 0))",
-    f"{FORM}=tile_topk(density = 0.03125, bits = 2, mean = senders, decay = 0.95)",
+    f"{CODEC}=tile_topk(density = 0.03125, bits = 2, mean = senders, decay = 0.95)",
     "train.steps=9",
 )
 DEMO = (
-    f"{FORM}=tile_topk(density = 0.0078125, at_least = 32, bits = 16, mean = senders, "
+    f"{CODEC}=tile_topk(density = 0.0078125, at_least = 32, bits = 16, mean = senders, "
     "decay = 0.999, transform = dct)",
     "train.steps=4",
 )
@@ -110,7 +109,7 @@ def main() -> None:
     common = (f"train.precision={arguments.precision}", *arguments.set)
     for name in arguments.cases or CASES:
         method, overrides = CASES[name]
-        apart = compare((*SMALL, *overrides, *common), method)
+        apart = compare((*MODEL, *overrides, *common), method)
         print(
             f"{name:16} parameters {apart.parameters:.1e}, loss {apart.loss:.1e}",
             flush=True,

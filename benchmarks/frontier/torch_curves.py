@@ -1,9 +1,6 @@
-"""Held-out loss against steps of a PyTorch contender, in one process and without root.
+"""Trains a PyTorch contender in one process and without root, for `curves.py`.
 
-    python -m benchmarks.frontier.torch_curves sparseloco --set ...
-
-The hosts are threads that exchange over the loopback. Prints a line of JSON an
-evaluation, as `curves.py` does.
+The hosts are threads that exchange over the loopback.
 """
 
 import os
@@ -11,39 +8,37 @@ import os
 os.environ.setdefault("JAX_PLATFORMS", "cpu")  # only draws the initial weights
 os.environ.setdefault("RUST_LOG", "error")
 
-import argparse
 import contextlib
 import itertools
-import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 
 import torch
 import torch.distributed as dist
 
+from benchmarks.frontier.contenders import AVERAGE_DECAY
 from benchmarks.frontier.contest import open_contest
 from benchmarks.frontier.torch_methods import Peer, open_host, train_host
-from benchmarks.frontier.torch_model import Model
+from benchmarks.frontier.torch_model import Model, loaded
 from benchmarks.frontier.torch_reading import read_recipe
-from benchmarks.frontier.torch_recipe import METHODS, Recipe
+from benchmarks.frontier.torch_recipe import Recipe
 from benchmarks.frontier.torch_training import tensors
-from diamond.runtime.devices import keep_memory
 
 TIMEOUT = timedelta(minutes=5)
 EVALUATED_AT_ONCE = 32
 
 
-def torch_curve(
-    overrides: Sequence[str], method: str, every: int, *, is_compiled: bool = True
-) -> Iterator[tuple[int, float]]:
-    """Trains, and yields steps and the first host's held-out losses.
+def train_with_torch(
+    overrides: Sequence[str], method: str, *, is_compiled: bool = True
+) -> Iterator[Callable[[], float]]:
+    """Takes a step whenever it is advanced, and yields what judges the first host.
 
     Args:
         overrides: Into `schemes/ddp.diamond`, as after `--set`.
         method: One of `METHODS`.
-        every: Steps between evaluations. The last step has one too.
         is_compiled: Whether to use `torch.compile`, which saves a third of a step.
 
     Raises:
@@ -52,8 +47,12 @@ def torch_curve(
     recipe = read_recipe(open_contest("ddp", overrides), method)
     if method == "ddp":
         recipe = recipe._replace(num_hosts=1)  # The same gradient, and one update.
-    for step, model in train_in_threads(recipe, every, is_compiled=is_compiled):
-        yield step, evaluate(model, recipe)
+    average = loaded(recipe.model, recipe.weights).requires_grad_(False)
+    for step, model in train_in_threads(recipe, 1, is_compiled=is_compiled):
+        decay = min(AVERAGE_DECAY, (1 + step) / (10 + step))  # As in Diamond's `ema`.
+        for old, new in zip(average.parameters(), model.parameters(), strict=True):
+            old.lerp_(new.detach(), 1 - decay)
+        yield partial(evaluate, average, recipe)
 
 
 def train_in_threads(
@@ -88,29 +87,3 @@ def evaluate(model: Model, recipe: Recipe) -> float:
     # `forward` is not compiled, which would take longer than all evaluations.
     losses = (float(model.forward(a, b)) * len(a) for a, b in zip(x, y, strict=True))
     return sum(losses) / len(recipe.judged["x"])
-
-
-def main() -> None:
-    """Trains and prints the curve."""
-    parser = argparse.ArgumentParser("python -m benchmarks.frontier.torch_curves")
-    parser.add_argument("method", choices=METHODS)
-    parser.add_argument("--every", type=int, default=25, help="steps an evaluation")
-    parser.add_argument(
-        "--eager", action="store_true", help="does without torch.compile"
-    )
-    parser.add_argument(
-        "--set", action="append", default=[], help="into schemes/ddp.diamond"
-    )
-    arguments = parser.parse_args()
-    keep_memory()
-    for step, loss in torch_curve(
-        arguments.set,
-        arguments.method,
-        arguments.every,
-        is_compiled=not arguments.eager,
-    ):
-        print(json.dumps({"step": step, "held_out": loss}), flush=True)
-
-
-if __name__ == "__main__":
-    main()

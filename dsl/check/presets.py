@@ -28,6 +28,7 @@ PRESETS = {
     "sparseloco": "infrequent exchanges of each tile's largest values, in 2 bits",
     "demo": "the largest frequencies of the momentum, at every step",
     "muloco": "DiLoCo for Muon, in 2 bits",
+    "sparse_overlap": "for thin links: the largest changes, always on their way",
 }
 
 

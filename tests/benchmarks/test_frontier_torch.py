@@ -91,11 +91,9 @@ def test_pytorch_trains_as_diamond_does(name):
 @pytest.mark.slow
 def test_a_curve_falls_and_ends_with_the_run():
     pytest.importorskip("torch", reason="needs torch")
-    from benchmarks.frontier.torch_curves import torch_curve
+    from benchmarks.frontier.torch_curves import train_with_torch
 
     overrides = [*TINY, "train.steps=10", "train.optimizer=adamw(lr = 0.01)"]
-    steps, losses = zip(
-        *torch_curve(overrides, "ddp", 4, is_compiled=False), strict=True
-    )
-    assert steps == (4, 8, 10)
-    assert math.log(256) > losses[0] > losses[1] > losses[2]
+    losses = [j() for j in train_with_torch(overrides, "ddp", is_compiled=False)]
+    assert len(losses) == 10
+    assert math.log(256) > losses[3] > losses[6] > losses[9]
