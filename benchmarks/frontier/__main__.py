@@ -14,6 +14,7 @@ import argparse
 import math
 import os
 import queue
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -38,6 +39,9 @@ BY_RATE = {rate or "unlimited": rate for rate in RATES}
 def main() -> None:
     """Measures or reports."""
     arguments, results = _parse_arguments(), Results()
+    # Runs end at the target, so it does not matter how their last step would fall.
+    warnings.filterwarnings("ignore", "D063")
+    os.environ["PYTHONWARNINGS"] = "ignore:D063"
     contenders = [BY_NAME[name] for name in arguments.contenders] or CONTENDERS
     entries = [(each, batch) for batch in arguments.batch for each in contenders]
     rates = [rate for name, rate in BY_RATE.items() if name in arguments.rate]

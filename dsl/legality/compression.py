@@ -183,7 +183,9 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
     """
     codecs = [
         segment.compression
-        for segment in iter_segments(scheme)
+        for segment in iter_segments(
+            scheme, "centralization", "consistency", "compression"
+        )
         if not _forbids_feedback(segment.centralization.term)
         and getattr(segment.consistency.term, "unsent", None) != "keep"
     ]
