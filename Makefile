@@ -58,11 +58,13 @@ check: $(STAMP)
 bench: $(STAMP)
 	$(BIN)/python -m benchmarks
 
-# Needs root and two quiet hours: see docs/frontier.md.
+# Needs root and several quiet hours: see docs/frontier.md.
 frontier: $(STAMP)
 	$(PIP) install --quiet --no-build-isolation -e '.[frontier]'
-	$(BIN)/python -m benchmarks.frontier curves
+	$(BIN)/python -m benchmarks.frontier tune
 	$(BIN)/python -m benchmarks.frontier paces
+	$(BIN)/python -m benchmarks.frontier repeat
+	$(BIN)/python -m benchmarks.frontier clock --rate 2mbit 500kbit
 	$(BIN)/python -m benchmarks.frontier report
 
 format: $(STAMP)

@@ -29,7 +29,7 @@ from benchmarks.frontier.contenders import (
     make_first_trial,
 )
 from benchmarks.frontier.paces import clock_run, measure_paces
-from benchmarks.frontier.report import write_report
+from benchmarks.frontier.report import PLOT, draw, format_tables
 from benchmarks.frontier.results import Results
 
 Entries = Sequence[tuple[Contender, int]]
@@ -55,7 +55,8 @@ def main() -> None:
         case "clock":
             _time_runs(entries, rates, results)
         case "report":
-            print(write_report(results))
+            draw(results, PLOT)
+            print(format_tables(results))
 
 
 def _train(

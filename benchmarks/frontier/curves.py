@@ -14,8 +14,7 @@ os.environ.setdefault("XLA_FLAGS", "--xla_force_host_platform_device_count=4")
 
 import argparse
 import json
-import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import jax
@@ -23,34 +22,8 @@ import jax
 import diamond
 from benchmarks.frontier.contest import open_contest
 from benchmarks.frontier.torch_recipe import METHODS
+from benchmarks.frontier.tuning import Judge, follow
 from diamond.runtime.devices import keep_memory
-
-# Returns the held-out loss after a step. It is valid until the next step.
-Judge = Callable[[], float]
-MIN_GAP, MAX_GAP = 4, 50
-
-
-def follow(judges: Iterable[Judge], target: float) -> Iterator[tuple[int, float]]:
-    """Yields steps and losses until one reaches the target, or is not finite.
-
-    An evaluation costs several steps, so they are close together only near the target.
-    """
-    due, before = MIN_GAP * 5, None
-    step, judge = 0, None
-    for step, judge in enumerate(judges, 1):
-        if step < due:
-            continue
-        loss = judge()
-        yield step, loss
-        if loss <= target or not math.isfinite(loss):
-            return
-        gap = MIN_GAP * 3
-        if before is not None and loss < before[1]:
-            # Curves flatten, so a straight line arrives before the curve does.
-            gap = round((loss - target) * (step - before[0]) / (before[1] - loss))
-        due, before = step + min(max(gap, MIN_GAP), MAX_GAP), (step, loss)
-    if judge is not None and (before is None or before[0] < step):
-        yield step, judge()
 
 
 def train_with_diamond(overrides: Sequence[str]) -> Iterator[Judge]:

@@ -45,9 +45,8 @@ class Time(NamedTuple):
     is_bound: bool
 
 
-def write_report(results: Results) -> str:
-    """Draws the picture and returns the tables, in Markdown."""
-    draw(results, PLOT)
+def format_tables(results: Results) -> str:
+    """Returns the times, their ratios, their factors and the clock, in Markdown."""
     rates = RATE_NAMES.values()
     tables = (
         _format_table(["batch", "", *rates], _list_times(results)),

@@ -34,6 +34,7 @@ SAID = {
     "streaming_diloco": ["D063"],
     "sparseloco": ["D063"],
     "muloco": ["D063"],
+    "sparse_overlap": ["D063"],
 }
 
 
@@ -46,7 +47,7 @@ def included(statements: str, *overrides: str) -> Replicas:
 def test_there_is_a_row_for_each_file() -> None:
     files = {path.stem for path in FOLDER.glob("*.diamond")}
     assert files == set(NAMES)
-    assert len(NAMES) == len(files) == 15
+    assert len(NAMES) == len(files) == 16
 
 
 @pytest.mark.parametrize("name", NAMES)
