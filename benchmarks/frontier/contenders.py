@@ -132,9 +132,10 @@ def _diamond(*periods: int) -> tuple[Setting, ...]:
 
 
 _DDP = dict.fromkeys(BATCHES, (Setting("every step"),))
+# For fast links, and for thin ones with the longest delay that torchft allows.
 _TORCHFT = {
-    16: (_torchft(24, 5), _torchft(96, 20)),
-    128: (_torchft(8, 2), _torchft(32, 5)),
+    16: (_torchft(24, 5), _torchft(96, 47)),
+    128: (_torchft(8, 2), _torchft(32, 15)),
 }
 # The published recipe first. A long step makes room for more frequent exchanges.
 _SPARSELOCO = {

@@ -87,7 +87,7 @@ def compute_lead(
 ) -> float | None:
     """Returns how many times longer the best rival with the same optimizer takes.
 
-    It is None unless all of them were measured.
+    It is None unless all of them were measured, and a lower bound if the best gave up.
     """
     own = compute_time(ours, batch, rate, results)
     rivals = [c for c in CONTENDERS if c.method and c.optimizer == ours.optimizer]
@@ -102,14 +102,20 @@ def compute_share(
 ) -> float | None:
     """Returns the speed as a share of synchronous training's on a free network.
 
-    That takes DDP's steps, each as long as Diamond's shortest step without a limit.
+    That takes DDP's steps, each as long as the shortest step that any contender with
+    this optimizer has without a limit.
     """
     own = compute_time(ours, batch, rate, results)
     [ddp] = [
         c for c in CONTENDERS if (c.method, c.optimizer) == ("ddp", ours.optimizer)
     ]
     tuned = list_tuned(ddp, batch, results)
-    paces = [results.get_pace(ours, batch, each, None) for each in ours.settings[batch]]
+    paces = [
+        results.get_pace(contender, batch, setting, None)
+        for contender in CONTENDERS
+        if contender.optimizer == ours.optimizer
+        for setting in contender.settings[batch]
+    ]
     if own is None or own.is_bound or not tuned or not any(paces):
         return None
     step = min(pace[0] for pace in paces if pace)

@@ -63,12 +63,13 @@ def find_winner(
     """Returns the tuned trial that takes the least time at a rate, if any was timed.
 
     A trial that gave up counts with the steps it took, so that its time is a lower
-    bound, which is to the contender's advantage.
+    bound, which is to the contender's advantage. One that diverged does not count.
     """
     times = {}
     tuned = list_tuned(contender, batch, results)
     for index, (trial, outcome) in enumerate(tuned):
-        if pace := results.get_pace(contender, batch, trial.setting, rate):
+        pace = results.get_pace(contender, batch, trial.setting, rate)
+        if pace and math.isfinite(outcome.loss):
             times[index] = min(outcome.steps, outcome.last_step) * pace[0]
     return tuned[min(times, key=times.__getitem__)][0] if times else None
 

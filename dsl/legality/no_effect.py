@@ -217,4 +217,5 @@ def _estimate_bits_per_parameter(codec: TileTopK) -> float:
     """Returns the size of a message, for a model whose tiles all have the full size."""
     density = min(1, max(codec.density, codec.at_least / codec.tile**2))
     index_bits = 2 - math.log2(density) if density < 1 else 0
-    return density * (codec.bits + index_bits)
+    scale_bits = 32 / codec.tile**2 if codec.bits == 1 else 0
+    return density * (codec.bits + index_bits) + scale_bits

@@ -195,6 +195,8 @@ def _find_unsent_conflict(codec: object) -> tuple[tuple[str, ...], str] | None:
         return ("transform",), "each frequency that is sent changes all of a tile"
     if codec.density == 1:
         return ("density",), "it sends every parameter"
+    if codec.mean != "senders":
+        return ("mean",), "most of a value with one sender would be lost"
     if codec.feedback:
         return ("feedback",), "the residual would hold the unsent a second time"
     return None

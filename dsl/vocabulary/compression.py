@@ -196,7 +196,7 @@ class TileTopK(Compression):
         maximum=1024,
     )
     bits: int = arg(
-        "bits per value; 16 and 32 are floats",
+        "bits per value; 1 is the sign, and 16 and 32 are floats",
         default=2,
         allowed_numbers=(1, 2, 4, 8, 16, 32),
     )

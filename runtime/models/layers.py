@@ -182,7 +182,7 @@ def _transpose_gradient_jvp(
     # The gradient takes these steps backwards. Transposing it in one step would read by
     # columns again, so it goes through strips. Without the barriers XLA would merge the
     # transposes and cancel them.
-    barrier = jax.lax.optimization_barrier
+    barrier: Callable[[jax.Array], jax.Array] = jax.lax.optimization_barrier
     fan_in, fan_out = tangents[0].shape
     width = math.gcd(fan_out, STRIP_WIDTH)
     strips = barrier(tangents[0]).reshape(fan_in, -1, width).swapaxes(0, 1)

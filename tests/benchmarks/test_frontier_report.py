@@ -116,3 +116,11 @@ def test_evaluations_are_few_and_close_in_on_the_target():
 @pytest.mark.parametrize(("loss", "last"), [(3.0, 90), (math.nan, 20)])
 def test_a_run_is_judged_at_its_end_unless_it_diverges(loss, last):
     assert list(follow([lambda: loss] * 90, 2.0))[-1][0] == last
+
+
+def test_a_trial_that_diverged_does_not_win(results):
+    sound, _, diverged = tune(results, DIAMOND, 400, 500, 600)
+    results.put_curve(diverged, [(20, math.nan)])
+    for trial in (sound, diverged):
+        results.put_pace(trial, None, 0.1, 1000)
+    assert compute_time(DIAMOND, BATCH, None, results) == Time(40.0, False)

@@ -11,7 +11,8 @@ approximate the mean y of a tensor v, each with an error-feedback residual e:
 T is the identity, or the orthonormal DCT-II along both sides of a tile. With `mean =
 senders`, n is the number of members that sent the position; with `all`, it is N. If
 members have weights, each counts with its weight. Q sorts the values sent from one
-tensor into 2^bits bins, which decode to their means; 16 and 32 bits are floats.
+tensor into 2^bits bins, which decode to their means; 16 and 32 bits are floats, and
+1 bit is a sign times the mean magnitude of what is sent from the tile.
 
 A tensor counts as a matrix of inputs by outputs, and stacked layers and experts as
 separate matrices. Each side of a tile is the largest divisor of the matrix's side up to
@@ -20,7 +21,9 @@ max(at_least, round(density m))). A sharded tensor is tiled shard by shard.
 
 Cost: one all-gather. Each member sends every other member about 2 + log2(m/k) + bits
 bits for each selected value, or only `bits` if k = m, and 2^bits floats per tensor for
-Q. That is 0.28 bits per parameter by default. Memory: e, the size of the values.
+Q (for signs, one per tile). That is 0.28 bits per parameter by default. Memory: e, the
+size of the values. On accelerators, which take all tiles at once, an exchange needs
+several times that while it runs.
 
 Special cases: density 1 with 32 bits is the plain mean. With one tile per matrix, 32
 bits and `mean = all`, matrices are sent as by `topk`. With decay 1, T' s + e = p, so
@@ -188,7 +191,9 @@ class _Coder(NamedTuple):
 
         _, (slots, bitmaps, values) = map_tiles(select, tiling, grid)
         codes, levels = encoded = encode_values(values, batch.tile_counts, self.bits)
-        sent = decode_values(encoded, list_owners(batch.tile_counts)).astype(grid.dtype)
+        sent = decode_values(encoded, list_owners(batch.tile_counts, self.bits)).astype(
+            grid.dtype
+        )
         if not self.has_dct and k < size:
             rest = add_to_grid(grid, to_indices(slots, size), -sent)
         else:
@@ -215,12 +220,10 @@ class _Coder(NamedTuple):
             one = partial(elias_fano.unpack_planes, width=width, shape=shape)
             return jax.vmap(one, axis_size=wire.size)(planes)
 
-        def decode(low: Any, bitmaps: Any, encoded: Encoded, owners: jax.Array) -> Any:
+        def add(owners: jax.Array, total: jax.Array, member: Any) -> Any:
+            low, bitmaps, encoded, weight = member
             slots = None if k == size else elias_fano.join_indices(low, bitmaps, size)
-            return slots, (decode_values(encoded, owners) * prescale).astype(dtype)
-
-        def add(total: jax.Array, member: Any) -> tuple[jax.Array, None]:
-            (slots, values), weight = member
+            values = (decode_values(encoded, owners) * prescale).astype(dtype)
             if counts_senders:
                 # One scatter of complex numbers adds up the values and the senders.
                 values = jax.lax.complex(values, jnp.full_like(values, weight))
@@ -229,14 +232,14 @@ class _Coder(NamedTuple):
         def average_tiles(
             _: None, low: Any, bitmaps: Any, codes: Any, owners: Any
         ) -> Any:
-            decode_all = jax.vmap(partial(decode, owners=owners[:, 0]))
-            decoded = decode_all(low, bitmaps, Encoded(codes, messages.levels))
             sum_dtype = (
                 np.promote_types(dtype, "complex64") if counts_senders else dtype
             )
             zeros = jnp.zeros((len(owners), tiling.height, tiling.width), sum_dtype)
-            # One member at a time, as a scatter adds duplicates in any order.
-            total, _ = jax.lax.scan(add, zeros, (decoded, weights))
+            # One member at a time, as a scatter adds duplicates in any order, and
+            # all members' decoded values would take N times the memory.
+            members = low, bitmaps, Encoded(codes, messages.levels), weights
+            total, _ = jax.lax.scan(partial(add, owners[:, 0]), zeros, members)
             divisor: int | jax.Array = wire.size
             if counts_senders:
                 total, divisor = total.real, jnp.where(total.imag > 0, total.imag, 1)
@@ -247,7 +250,7 @@ class _Coder(NamedTuple):
             low = unpack(low, elias_fano.choose_split(size, k)[0])
         if levels is not None:
             codes = unpack(codes, self.bits)
-        owners = list_owners(batch.tile_counts)[:, None]
+        owners = list_owners(batch.tile_counts, self.bits)[:, None]
         grid: jax.Array = map_tiles(
             average_tiles, tiling, None, low, bitmaps, codes, owners
         )[0]

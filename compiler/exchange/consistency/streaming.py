@@ -15,8 +15,9 @@ With a delay, communication can overlap with the steps before the mean is applie
 
 With `unsent = keep`, this merge applies only where d is not 0, that is, to the
 parameters that some replica sent. Elsewhere x_i follows the outer step, if that has
-momentum, and otherwise stays. A sparse codec then needs no residual: what was not sent
+momentum, and otherwise stays. A sparse codec then needs no residual: what nobody sent
 remains in a - x_i, and the replica trains on with it instead of waiting for its turn.
+Where another replica's value arrives, its own is dropped, and so is any rounding error.
 
 Cost: the same traffic as `local`, but at most 1/P of it in any step. Memory: one copy
 of the parameters for a, one for d if there is a delay, one for p with

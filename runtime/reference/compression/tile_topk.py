@@ -71,7 +71,7 @@ def average_leaf(
         tiles = to_tiles(p)
         is_sent = _select(tiles, k)
         sent = np.zeros_like(tiles)
-        sent[is_sent] = quantize(tiles[is_sent], config.bits)
+        sent[is_sent] = quantize(tiles[is_sent].reshape(len(tiles), -1), config.bits)
         total += sent
         senders += weight * is_sent
         rest = np.asarray(p - from_tiles(sent))
@@ -113,12 +113,16 @@ def list_tiles(shape: tuple[int, ...], dims: tuple[str, ...], limit: int) -> Arr
 
 
 def quantize(values: Array, bits: int) -> Array:
-    """Returns Q of a vector: floats of 16 or 32 bits, or the means of 2^bits bins.
+    """Returns Q of `[num_tiles, k]`, flat: floats, signs, or the means of 2^bits bins.
 
     Example:
-        >>> quantize(np.array([1.0, 3.0, 8.0]), bits=1).tolist()
-        [2.0, 2.0, 8.0]
+        >>> quantize(np.array([[1.0, -3.0], [8.0, 6.0]]), bits=1).tolist()
+        [2.0, -2.0, 7.0, 7.0]
     """
+    if bits == 1:
+        scales = np.abs(values).mean(axis=1, keepdims=True, dtype=np.float64)
+        return np.where(values > 0, scales, -scales).astype(np.float32).ravel()
+    values = values.ravel()
     if bits >= 16:
         dtype = ml_dtypes.bfloat16 if bits == 16 else np.float32
         largest = float(ml_dtypes.finfo(dtype).max)
@@ -128,7 +132,7 @@ def quantize(values: Array, bits: int) -> Array:
         return np.full_like(values, np.nan)
     values, num_bins = values.astype(np.float64), 2**bits
     centered = values - values.mean()
-    if bits == 1 or not centered.any() or len(values) == 1:
+    if not centered.any() or len(values) == 1:
         bins = centered > 0
     else:
         step = 6 * values.std(ddof=1) / num_bins

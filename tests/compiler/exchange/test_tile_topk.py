@@ -158,11 +158,19 @@ def test_only_what_is_no_number_becomes_none(bits) -> None:
         np.testing.assert_array_equal(mean, made[-1] * np.float32(scale))
 
 
+def test_signs_leave_an_unchanged_tile_alone() -> None:
+    [[values]] = drawn(2, rounds=1, shapes=[(16, 8)])
+    values[:, 8:] = 0
+    term = TileTopK(0.25, tile=8, bits=1, feedback=False)
+    [[mean]] = means_of(_make(term, [(16, 8)]), [[values]])
+    assert mean[:8].any() and not mean[8:].any()
+
+
 @pytest.mark.parametrize(
     ("term", "bits_a_tile", "bytes_a_tensor"),
     [
         (TileTopK(), 128 * (7 + 2), 16),
-        (TileTopK(1 / 64, bits=1), 64 * (8 + 1), 8),
+        (TileTopK(1 / 64, bits=1), 64 * (8 + 1) + 32, 0),
         (TileTopK(1 / 128, bits=32, transform="dct"), 32 * (9 + 32), 0),
         (TileTopK(1.0), 4096 * 2, 16),
     ],

@@ -188,6 +188,7 @@ SPARSE = TileTopK(feedback=False)
         (TileTopK(), "a second time"),
         (replace(SPARSE, transform="dct"), "all of a tile"),
         (replace(SPARSE, density=1.0), "every parameter"),
+        (replace(SPARSE, mean="all"), "one sender"),
         (TopK(feedback=False), "largest values of tiles"),
         (NoCompression(), "largest values of tiles"),
         (then(SPARSE, 4, TileTopK()), "a second time"),

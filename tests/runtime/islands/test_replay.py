@@ -58,6 +58,17 @@ SCHEMES = {
         f"{LOCAL}; compression = int8(block = 8); {QUORUM}", mesh=INNER
     ),
     "async": write_scheme("consistency = asynchronous", train=KEPT),
+    "async muon": write_scheme(
+        "consistency = asynchronous", train="optimizer = muon(lr = 0.01)"
+    ),
+    "async muon zero": write_scheme(
+        "consistency = asynchronous", train="optimizer = muon(lr = 0.01)", mesh=ZERO
+    ),
+    "unsent": write_scheme(
+        f"{WEIGHTS}; consistency = local(every = 2, delay = 1, unsent = keep)\n"
+        f"compression = tile_topk(density = 0.1, bits = 1, feedback = false); {QUORUM}",
+        data=SITES,
+    ),
     "damped": write_scheme(
         "consistency = asynchronous(compensation = damped); compression = qsgd"
     ),
