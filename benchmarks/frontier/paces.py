@@ -33,9 +33,10 @@ from diamond.dsl.vocabulary import Scheme, list_phases
 WARM_UP_STEPS = 3
 # Keeps dense warm-up steps short, without teaching TCP a rate that floods the queues.
 WARM_UP_RATE = "30mbit"
-# A link lets one frame pass at once, or what its rate gives in this many seconds. The
-# network's default of 64 kB would pass most compressed messages for free.
-FRAME_BYTES, BURST_SECONDS = 1600, 0.002
+# A link lets one frame pass at once. The network's default of 64 kB would pass most
+# compressed messages for free. It is the same at all rates, since a queued packet that
+# is larger than a new burst blocks its queue for ever.
+BURST_BYTES = 1600
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 PAUSE = 1.0
 
@@ -206,6 +207,5 @@ def _follow(jobs: Sequence[subprocess.Popen[bytes]]) -> Iterator[bytes]:
 def _shape(net: network.Network, rate: str | None) -> None:
     if rate is None:
         return
-    burst = max(FRAME_BYTES, round(count_bits(rate) / 8 * BURST_SECONDS))
     for host in net.hosts:
-        host.shape(rate, str(burst))
+        host.shape(rate, str(BURST_BYTES))
