@@ -70,6 +70,8 @@ CUT = ("features", *OF_TOKENS)
 QUICK = ("features", "hybrid", "pipeline", "experts")
 # What needs more devices than tests have, and how many.
 WIDE = {"five_axes": 32}
+# It trains on tokens with whole replicas, which differ.
+SPARSE = "thin_link"
 
 
 def each_example(test):
@@ -82,7 +84,7 @@ def each_example(test):
             marks=() if steps == FIRST else pytest.mark.slow,
         )
         for path in EXAMPLES
-        if path.stem not in {*CUT, *WIDE}
+        if path.stem not in {*CUT, *WIDE, SPARSE}
         for steps in ((FIRST, MANY) if path.stem in AT_LENGTH else (FEW,))
     ]
     return pytest.mark.parametrize(("path", "steps"), rows)(test)
@@ -91,7 +93,7 @@ def each_example(test):
 def _opened(path: Path, precision: str, *, small: bool = False):
     overrides = [f"train.precision={precision}", *SOONER.get(path.stem, [])]
     if small:
-        has_tokens = path.stem in ("text", *OF_TOKENS)
+        has_tokens = path.stem in ("text", SPARSE, *OF_TOKENS)
         overrides.append("model.context=8" if has_tokens else "data.batch=32")
     scheme = diamond.load(path, overrides)
     data = diamond.open_data(scheme, path.parent)
@@ -106,7 +108,13 @@ def _compile_example(name: str) -> diamond.Program:
 
 
 def test_there_is_an_example_of_each_kind() -> None:
-    assert {path.stem for path in EXAMPLES} == {*AT_LENGTH, *CHOICES, *CUT, *WIDE}
+    assert {path.stem for path in EXAMPLES} == {
+        *AT_LENGTH,
+        *CHOICES,
+        *CUT,
+        *WIDE,
+        SPARSE,
+    }
 
 
 @pytest.mark.slow
@@ -115,6 +123,14 @@ def test_steps_in_fp64(path, steps) -> None:
     with jax.enable_x64(True):
         pair, data = _opened(path, "fp64", small=steps == FIRST)
         follow(pair, data.batch_at, steps=steps, tolerance=1e-10)
+
+
+@pytest.mark.slow
+def test_the_sparse_example_in_fp64() -> None:
+    with jax.enable_x64(True):
+        pair, data = _opened(Path(f"examples/{SPARSE}.diamond"), "fp64", small=True)
+        pair.program.certify()
+        follow(pair, data.batch_at, steps=FEW, tolerance=1e-10)
 
 
 @pytest.mark.fast_cases("two_sites-12")
