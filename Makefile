@@ -18,6 +18,7 @@ STAMP := $(VENV)/.installed-$(VERSION)
 PLATFORM := $(shell uname -s)-$(shell uname -m)
 RUN = runs/demo-$(shell date +%Y%m%d-%H%M%S)
 PIP := $(BIN)/python -m pip --disable-pip-version-check
+ADD_COMPILER := $(PIP) install --quiet --no-compile --no-deps -c .ci/compilers.lock --target
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 
 .PHONY: demo compilers quick test test-share test-all check bench frontier format clean
@@ -42,13 +43,18 @@ test-all: compilers
 
 # XLA's compilers for GPUs and TPUs, 1.3 GB. They stay off the environment's path, and
 # only the tests that need them load them. Elsewhere, those tests skip.
-compilers: $(STAMP) $(if $(filter Linux-x86_64,$(PLATFORM)),$(VENV)/compilers)
+compilers: $(STAMP) $(if $(filter Linux-x86_64,$(PLATFORM)),$(VENV)/compilers/libtpu)
 
 $(VENV)/compilers: .ci/compilers.lock $(STAMP)
 	@echo "installing XLA's compilers into $@"
 	@rm -rf $@ $@.partial
-	@$(PIP) install --quiet --no-compile --no-deps --target $@.partial -r $<
+	@$(ADD_COMPILER) $@.partial jax-cuda12-pjrt jax-cuda12-plugin nvidia-cuda-nvcc-cu12
 	@mv $@.partial $@
+
+# Some mirrors of the package index lack it. It is tried again the next time.
+$(VENV)/compilers/libtpu: | $(VENV)/compilers
+	@$(ADD_COMPILER) $| libtpu || \
+	  echo "warning: libtpu cannot be installed, so the tests for TPUs will skip" >&2
 
 check: $(STAMP)
 	$(BIN)/ruff format --check

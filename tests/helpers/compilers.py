@@ -105,7 +105,8 @@ def run_with_compilers(command: Sequence[str], device: str) -> str:
     """Returns the output of a command that has a device's compiler and no network."""
     env = dict(os.environ)
     if device != "cpu":
-        if not COMPILERS.is_dir():
+        package = "libtpu" if device == "v5e" else "jax_plugins"
+        if not (COMPILERS / package).is_dir():
             pytest.skip("needs XLA's compilers, which `make compilers` installs")
         # libtpu can ask a cloud's metadata server, so it gets no network at all.
         isolate = ["unshare", "--net", "--map-root-user"]
