@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.frontier.report import format_tables
+from benchmarks.frontier.results import Results
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
@@ -32,10 +34,12 @@ def test_the_scheme_is_the_example() -> None:
     assert load_text(_block("scheme two_sites")) == load_text(example)
 
 
-def test_the_thin_scheme_is_the_one_that_was_measured() -> None:
-    measured = Path("benchmarks/frontier/schemes/thin.diamond")
-    shown = _block("replicas over host {", "docs/frontier.md")
-    assert shown in measured.read_text(encoding="utf-8")
+def test_the_frontier_shows_the_preset_and_what_was_measured() -> None:
+    preset = Path("dsl/presets/sparse_overlap.diamond").read_text(encoding="utf-8")
+    assert _block("replicas over axis {", "docs/frontier.md") in preset
+    page = Path("docs/frontier.md").read_text(encoding="utf-8")
+    for table in format_tables(Results()).split("\n\n"):
+        assert table in page
 
 
 def test_what_explain_prints() -> None:

@@ -121,7 +121,7 @@ def quantize(values: Array, bits: int) -> Array:
     """
     if bits == 1:
         scales = np.abs(values).mean(axis=1, keepdims=True, dtype=np.float64)
-        return np.where(values > 0, scales, -scales).astype(np.float32).ravel()
+        return np.asarray(np.where(values > 0, scales, -scales), np.float32).ravel()
     values = values.ravel()
     if bits >= 16:
         dtype = ml_dtypes.bfloat16 if bits == 16 else np.float32

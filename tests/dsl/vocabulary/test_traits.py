@@ -69,7 +69,11 @@ def test_the_guard_of_own_optimizers_says_the_same(
     if signature.name not in NOT_ELEMENTWISE:
         check_elementwise(optimizer, whole, part, "`zero`")
         return
-    with pytest.raises(ValueError, match="is not elementwise"):
+    # Muon's error names the way that works.
+    reason = (
+        "needs whole matrices" if signature.name == "muon" else "is not elementwise"
+    )
+    with pytest.raises(ValueError, match=reason):
         check_elementwise(optimizer, whole, part, "`zero`")
 
 
