@@ -234,12 +234,14 @@ def _write_hosts(network: Network, host: Host) -> None:
 
 def remove(name: str) -> None:
     """Takes a network down, or what there is of it: a link goes with its ends."""
+    # First, since a command that enters a host after it was emptied would live on.
+    # Without the host's boot id, it fails instead.
+    for folder in names.FOLDER.glob(f"{name}.*"):
+        shutil.rmtree(folder)
     for space in spaces():
         if space.partition(".")[0] == name:
             _empty(space)
             _run("ip", "netns", "delete", space)
-    for folder in names.FOLDER.glob(f"{name}.*"):
-        shutil.rmtree(folder)
     with contextlib.suppress(OSError):  # others' folders may be in it
         names.FOLDER.rmdir()
 

@@ -183,10 +183,28 @@ def test_hosts_have_names_and_see_each_other_alone():
 @needs_network
 def test_an_exception_takes_all_down_and_processes_with_it():
     with pytest.raises(ZeroDivisionError), links.opened(hosts=2) as network:
-        sleeper = subprocess.Popen(network.hosts[1].inside("sleep", "600"))
+        command = network.hosts[1].inside("sh", "-c", "echo; exec sleep 600")
+        sleeper = subprocess.Popen(command, stdout=subprocess.PIPE)
+        with sleeper.stdout as started:
+            started.readline()
         _ = 1 / 0
     assert sleeper.wait(timeout=60) == -signal.SIGKILL
     assert _remains(network.name) == []
+
+
+@needs_network
+def test_no_command_starts_on_a_host_that_was_emptied(monkeypatch):
+    empty, codes = links._empty, []
+
+    def empty_and_enter(space):
+        empty(space)
+        if space == host.space:
+            codes.append(subprocess.run(host.inside("true"), check=False).returncode)
+
+    monkeypatch.setattr(links, "_empty", empty_and_enter)
+    with links.opened(hosts=1) as network:
+        (host,) = network.hosts
+    assert [bool(code) for code in codes] == [True]
 
 
 @needs_network
