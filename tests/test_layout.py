@@ -75,6 +75,7 @@ ROOMS = {
         "policy",
         "supervisor",
         "training",
+        "comparison",
         "inference",
         "islands",
         "federation",

@@ -1,0 +1,1 @@
+"""Compares schemes by what it takes them to reach one held-out quality."""

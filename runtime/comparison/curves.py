@@ -1,0 +1,228 @@
+"""Trains a session towards a held-out target, and counts the steps that it takes.
+
+A *curve* is a list of `(step, held-out value)`. Its values are those that `diamondc
+run` logs with the same seed, but nothing is written: there is no run directory, and so
+no checkpoint to roll back to and no early stopping.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import fields, is_dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import jax
+
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.state import State
+from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary import (
+    Gradiveq,
+    Hogwild,
+    PowerSgd,
+    Qsgd,
+    RandomK,
+    Scheme,
+    Ternary,
+)
+from diamond.dsl.vocabulary.redundancy import Redundancy
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import no_log
+from diamond.runtime.data.prefetch import Prefetcher
+from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.failures import InvalidSchemeError, explain_out_of_memory
+from diamond.runtime.tasks.metrics import list_metrics
+from diamond.runtime.training import preflight
+from diamond.runtime.training.loading import load_data
+from diamond.runtime.training.session import Session
+
+Point = tuple[int, float]
+# Returns the held-out value after a step. It is valid until the next step.
+Judge = Callable[[], float]
+# Their noise comes from `train.seed`, which is a constant of the compiled step.
+_SEEDED_TERMS = (Gradiveq, Hogwild, PowerSgd, Qsgd, RandomK, Redundancy, Ternary)
+
+
+class Target(NamedTuple):
+    """A held-out quality to reach.
+
+    Attributes:
+        value: The quality. An infinite one is never reached, and gives a whole curve.
+        metric: A name that evaluations report.
+        rises: Whether higher values are better.
+    """
+
+    value: float
+    metric: str = "loss"
+    rises: bool = False
+
+    def measure_distance(self, value: float) -> float:
+        """Returns how far `value` falls short, or infinity if it is not finite."""
+        if not math.isfinite(value):
+            return math.inf
+        return self.value - value if self.rises else value - self.value
+
+
+class Spacing(NamedTuple):
+    """When to evaluate. An evaluation costs several steps, so most steps have none.
+
+    Attributes:
+        first: Step of the first evaluation.
+        usual: Gap after an evaluation that shows no progress to extrapolate.
+        least: Smallest gap, near the target.
+        most: Largest gap, far from it.
+        is_relative: Whether gaps are shares of the steps so far, instead of steps.
+    """
+
+    first: int = 1
+    usual: float = 0.1
+    least: float = 0.02
+    most: float = 0.3
+    is_relative: bool = True
+
+
+NO_TARGET = Target(-math.inf)
+# It does not depend on `train.steps`, so that long and short runs are judged alike.
+SPACING = Spacing()
+
+
+def iter_curve(
+    session: Session,
+    seed: int,
+    root: Path,
+    target: Target = NO_TARGET,
+    spacing: Spacing = SPACING,
+) -> Iterator[Point]:
+    """Trains until the target, a non-finite value or `train.steps`, and yields points.
+
+    The seed decides the weights, the order of the data and the noise of exchanges. All
+    seeds share the session's compiled program unless its exchanges have such noise.
+
+    Args:
+        session: From `open_session`, with the mesh engine and the scheme's own data.
+        seed: Takes the place of `train.seed`.
+        root: The directory that the session was opened with.
+        target: By default, the loss is followed to the last step.
+        spacing: When to evaluate.
+
+    Raises:
+        InvalidSchemeError: As for `check_measurable`.
+        RunError: If memory runs out or the data becomes unreadable.
+    """
+    check_measurable(session, target)
+    seeded = session
+    if seed != session.scheme.train.seed:
+        scheme = replace(session.scheme, train=replace(session.scheme.train, seed=seed))
+        data, _ = load_data(scheme, root, None, session.peers, no_log)
+        seeded = replace(session, scheme=scheme, data=data)
+    with explain_out_of_memory(lambda: session.plan):
+        program = (seeded if has_seeded_exchanges(session.scheme) else session).program
+        judges = _iter_judges(program, seeded.data, seed, target.metric)
+        yield from follow(judges, target, spacing)
+
+
+def check_measurable(session: Session, target: Target) -> None:
+    """Raises `InvalidSchemeError` unless evaluations report the target's metric."""
+    if not count_held_out(session.data):
+        raise InvalidSchemeError(
+            "no data is held out, so no quality can be measured: set `data.held_out`"
+        )
+    names = list_metrics(session.task, session.data.example_shapes())
+    if target.metric not in names:
+        raise InvalidSchemeError(
+            f"evaluations report {join_words(names, 'and')}, not `{target.metric}`: "
+            "choose one of these, or add to `train.metrics`"
+        )
+    preflight.check_data(session.data, session.task, session.scheme.train.steps)
+
+
+def has_seeded_exchanges(scheme: Scheme) -> bool:
+    """Returns whether the compiled program may depend on `train.seed`."""
+
+    def is_seeded(value: object) -> bool:
+        if isinstance(value, _SEEDED_TERMS):
+            return True
+        if is_dataclass(value):
+            value = tuple(getattr(value, field.name) for field in fields(value))
+        return isinstance(value, tuple) and any(map(is_seeded, value))
+
+    return is_seeded((scheme.replicas, scheme.parallelism))
+
+
+def _iter_judges(
+    program: Program, data: Dataset, seed: int, metric: str
+) -> Iterator[Judge]:
+    """Takes a step whenever it is advanced."""
+    held_out = data.held_out()
+
+    def judge(state: State) -> float:
+        metrics = program.evaluate(state, held_out)
+        # A model of NaNs still has an accuracy.
+        return float(metrics[metric]) if math.isfinite(metrics["loss"]) else math.nan
+
+    state = program.init(jax.random.key(seed))
+    with Prefetcher(data.batch_at, 0, program.scheme.train.steps) as batches:
+        for batch in batches:
+            state, _ = program.step(state, batch)
+            yield partial(judge, state)
+
+
+def follow(
+    judges: Iterable[Judge], target: Target, spacing: Spacing = SPACING
+) -> Iterator[Point]:
+    """Yields points until one reaches the target or is not finite, or the steps end.
+
+    Args:
+        judges: One for each step of any trainer, which steps as they are consumed.
+        target: Evaluations get closer together as it comes near.
+        spacing: The limits of that.
+
+    Example:
+        >>> judges = [partial(float, 100 - step) for step in range(1, 100)]
+        >>> [step for step, _ in follow(judges, Target(78))]
+        [1, 2, 3, 4, 6, 8, 11, 15, 20, 22]
+    """
+    due, before = spacing.first, None
+    step, judge = 0, None
+    for step, judge in enumerate(judges, 1):
+        if step < due:
+            continue
+        value = judge()
+        yield step, value
+        distance = target.measure_distance(value)
+        if distance <= 0 or not math.isfinite(value):
+            return
+        unit = step if spacing.is_relative else 1
+        gap = (spacing.usual if math.isfinite(distance) else spacing.most) * unit
+        if before is not None:
+            gain = value - before[1] if target.rises else before[1] - value
+            if gain > 0 and math.isfinite(distance):
+                # Curves flatten, so a straight line arrives before the curve does.
+                gap = round(distance * (step - before[0]) / gain)
+        gap = min(max(gap, spacing.least * unit), spacing.most * unit)
+        due, before = step + math.ceil(gap), (step, value)
+    if judge is not None and (before is None or before[0] < step):
+        yield step, judge()
+
+
+def count_steps_to(target: Target | float, points: Sequence[Point]) -> float:
+    """Returns the steps after which a target, or a loss, is first reached, or infinity.
+
+    The curve is taken as straight between its points.
+
+    Example:
+        >>> count_steps_to(2.5, [(10, 3.0), (20, 2.0)])
+        15.0
+        >>> count_steps_to(Target(0.75, "accuracy", rises=True), [(4, 0.0), (8, 1.0)])
+        7.0
+    """
+    if not isinstance(target, Target):
+        target = Target(target)
+    for index, (step, value) in enumerate(points):
+        if target.measure_distance(value) <= 0:
+            if index == 0:
+                return float(step)
+            done, last = points[index - 1]
+            return done + (step - done) * (last - target.value) / (last - value)
+    return math.inf

@@ -1,0 +1,124 @@
+"""Curves: they are those of a run, and are dense where the steps are counted."""
+
+import math
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import diamond
+from diamond.compiler.plan.plan import list_step_variants
+from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.runtime.comparison.curves import (
+    Spacing,
+    Target,
+    count_steps_to,
+    follow,
+    has_seeded_exchanges,
+    iter_curve,
+)
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.training import session as sessions
+from diamond.runtime.training.metrics import extract_evaluations, read_records
+from diamond.runtime.training.session import open_session
+
+
+def load(replicas="", train="steps = 6", data=""):
+    text = f"""
+        model mlp {{ width = 8; layers = 1 }}
+        data digits {{ batch = 16; {data} }}
+        train {{ {train} }}
+        mesh {{ host = 2 }}
+        replicas over host {{ {replicas} }}
+    """
+    return load_text(text, "tiny")[0]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "num_programs"),
+    [("consistency = local(every = 3)", 1), ("compression = ternary", 2)],
+)
+def test_a_curve_has_the_values_of_a_run_with_that_seed(
+    replicas, num_programs, tmp_path, monkeypatch
+):
+    built, build = [], sessions.build_program
+    monkeypatch.setattr(
+        sessions, "build_program", lambda *a, **k: built.append(1) or build(*a, **k)
+    )
+    session = open_session(load(replicas), Path())
+    first, other = (dict(iter_curve(session, seed, Path())) for seed in (0, 5))
+    assert len(built) == num_programs
+
+    diamond.run(load(replicas, "steps = 6; seed = 5; evaluate = 1"), out=tmp_path)
+    run = extract_evaluations(read_records(tmp_path / "metrics.jsonl"))
+    assert other == {step: run[step]["loss"] for step in (1, 2, 3, 4, 6)}
+    assert first[6] != other[6]
+
+
+SEED_CASES = [
+    *(f"compression = {row.name}" for row in FAMILIES["compression"]),
+    *(f"consistency = {row.name}" for row in FAMILIES["consistency"]),
+    *(f"centralization = {row.name}" for row in FAMILIES["centralization"]),
+    *(f"redundancy = {row.name}" for row in FAMILIES["redundancy"]),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", SEED_CASES)
+def test_only_a_program_that_ignores_the_seed_is_shared(replicas):
+    scheme = load(replicas)
+    if has_seeded_exchanges(scheme):
+        return
+    session = open_session(scheme, Path())
+
+    def trace(seed):
+        train = replace(scheme.train, seed=seed)
+        program = replace(session, scheme=replace(scheme, train=train)).program
+        steps = list_step_variants(program.plan)
+        return [program.executables.trace_step(due).lower().as_text() for due in steps]
+
+    assert trace(0) == trace(1)
+
+
+def test_a_codec_with_noise_is_found_in_a_schedule():
+    assert has_seeded_exchanges(load("compression = none for 2, then qsgd"))
+    assert not has_seeded_exchanges(load("compression = none for 2, then int8"))
+
+
+def test_a_diverged_model_has_no_accuracy():
+    session = open_session(load(train="steps = 9; optimizer = sgd(lr = 1e30)"), Path())
+    *_, (step, value) = iter_curve(session, 0, Path(), Target(2, "accuracy", True))
+    assert math.isnan(value)
+    assert step < 9
+
+
+@pytest.mark.parametrize(
+    ("data", "metric", "message"),
+    [
+        ("", "acuracy", "report `loss` and `accuracy`, not `acuracy`"),
+        ("held_out = 0", "loss", "no data is held out"),
+    ],
+)
+def test_what_cannot_be_measured_is_refused(data, metric, message):
+    session = open_session(load(data=data), Path())
+    with pytest.raises(InvalidSchemeError, match=message):
+        next(iter_curve(session, 0, Path(), Target(1, metric)))
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize("steps", [7, 90, 4000])
+def test_few_evaluations_find_the_steps_within_a_percent(steps, sign):
+    target = Target(sign / math.sqrt(steps + 0.5), "score", rises=sign < 0)
+    judges = (partial(float, sign / math.sqrt(step)) for step in range(1, 10**4))
+    points = list(follow(judges, target))
+    assert count_steps_to(target, points) == pytest.approx(steps + 0.5, rel=0.01)
+    assert len(points) < 40
+
+
+def test_the_last_step_is_evaluated_if_the_target_is_missed():
+    spacing = Spacing(first=20, usual=12, least=4, most=50, is_relative=False)
+    points = list(follow([lambda: 2.0] * 50, Target(1), spacing))
+    assert [step for step, _ in points] == [20, 32, 44, 50]
+    assert count_steps_to(1, points) == math.inf
