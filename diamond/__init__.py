@@ -56,6 +56,7 @@ _EXPORTS = {
     "dsl.check.include": ["preset"],
     "dsl.diagnostics.diagnostic": ["Diagnostic", "SchemeError"],
     "dsl.plugins": ["data", "loss", "model"],
+    "dsl.vocabulary.hardware": ["Price"],
     "dsl.vocabulary.hugging_face": ["read_transformer"],
     "runtime.data.user_arrays": ["Padded"],
     "runtime.data.user_data": ["dataset"],

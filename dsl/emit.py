@@ -61,8 +61,8 @@ def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
             yield _build_block(word, build_body(term), label=tree.Name(term_name(term)))
     if with_defaults or scheme.train != Train():
         yield _build_block("train", build_body(scheme.train))
-    if scheme.hardware or scheme.interruptions or scheme.device:
-        yield _build_block("hardware", _build_hardware(scheme, with_defaults))
+    if hardware := list(_build_hardware(scheme, with_defaults)):
+        yield _build_block("hardware", hardware)
     if scheme.mesh:
         axes = [
             tree.Setting(tree.Name(axis.name), build_node(axis.size))
@@ -95,7 +95,8 @@ def _build_hardware(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statem
         # A link's values are positional: `link site = 1 Gbit/s, 30 ms`.
         values = tuple(setting.value for setting in _build_body(link, with_defaults))
         yield tree.LinkSetting(tree.Name(link.axis), values)
-    yield from build_settings(Hardware(scheme.interruptions, scheme.device))
+    settings = Hardware(scheme.interruptions, scheme.device, scheme.price, scheme.spot)
+    yield from build_settings(settings)
 
 
 def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:

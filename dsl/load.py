@@ -22,6 +22,7 @@ from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.legality import Finding, LegalityError, check_legality
 from diamond.dsl.legality.finding import SchemePath
 from diamond.dsl.overrides import apply_override
+from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.syntax.spans import shift_spans
@@ -179,6 +180,27 @@ def load_stored(text: str, name: str = "<text>") -> Scheme:
 
 def load_source(source: Source, overrides: Sequence[str] = ()) -> LoadResult:
     """Like `load_scheme`, but takes a source and also returns its source map."""
+    return check_parsed(parse_with_overrides(source, overrides))
+
+
+class ParsedSource(NamedTuple):
+    """A syntax tree with its overrides applied, and the errors that arose on the way.
+
+    Attributes:
+        file: The tree, without what could not be parsed or applied.
+        source_map: Its texts. It has no spans of scheme paths yet.
+        errors: Syntax errors and rejected overrides, with global spans.
+        gaps: The places at which the tree may lack something.
+    """
+
+    file: tree.File
+    source_map: SourceMap
+    errors: tuple[Diagnostic, ...]
+    gaps: tuple[Span, ...]
+
+
+def parse_with_overrides(source: Source, overrides: Sequence[str]) -> ParsedSource:
+    """Does the first half of `load_source`. Raises only if there is no tree at all."""
     texts = [overrides] if isinstance(overrides, str) else overrides
     source_map = SourceMap(source, tuple(Source(OVERRIDE_FLAG, text) for text in texts))
     file, errors = parse(source)
@@ -192,7 +214,14 @@ def load_source(source: Source, overrides: Sequence[str] = ()) -> LoadResult:
             file = apply_override(file, text, start)
         except SchemeError as error:
             errors += error.diagnostics
-    scheme, diagnostics, spans = check_file(file, source, error_spans)
+    return ParsedSource(file, source_map, errors, error_spans)
+
+
+def check_parsed(parsed: ParsedSource) -> LoadResult:
+    """Does the second half of `load_source`, and raises the errors of both."""
+    file, source_map, errors, gaps = parsed
+    source = source_map.file
+    scheme, diagnostics, spans = check_file(file, source, gaps)
     source_map = replace(source_map, spans=spans)
     relevant = [d for d in diagnostics if not _is_due_to_shortened_run(d, source_map)]
     ordered = sorted([*errors, *relevant], key=lambda d: d.span or Span(0, 0))

@@ -6,6 +6,7 @@ helpers resolve just enough to follow a dotted path such as `train.optimizer.lr`
 never report errors. A `Field` is the declaration of a setting or argument.
 """
 
+from collections.abc import Sequence
 from typing import TypeAlias
 
 from diamond.dsl.check.presets import load_preset
@@ -16,7 +17,9 @@ from diamond.dsl.syntax.printer import build_node
 from diamond.dsl.syntax.spans import replace_spans
 from diamond.dsl.vocabulary.arguments import Field, find_field
 from diamond.dsl.vocabulary.block_forms import find_block_form
+from diamond.dsl.vocabulary.hardware import find_currency
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
+from diamond.dsl.vocabulary.scheme import LINK_FIELDS
 from diamond.dsl.vocabulary.tables import find_argument
 from diamond.dsl.vocabulary.training import Train
 
@@ -37,6 +40,30 @@ def get_statement_key(statement: tree.Statement) -> str | None:
         case tree.LinkSetting(axis) | tree.StrategySetting(_, axis):
             return axis.text
     return None
+
+
+def has_link(file: tree.File, axis: str) -> bool:
+    """Whether `hardware` has a link for an axis."""
+    block = file.find_block("hardware")
+    links = block.select(tree.LinkSetting) if block else []
+    return any(link.axis.text == axis for link in links)
+
+
+def means_link(
+    file: tree.File, path: Sequence[tree.Name], values: Sequence[tree.Value]
+) -> bool:
+    """Whether `hardware.PATH=VALUES` means a link rather than a setting of its name.
+
+    An axis may be called `device` or `price`, and then the value tells which is meant.
+    """
+    key, *rest = path
+    if not has_link(file, key.text):
+        return False
+    if rest:
+        return any(field.name == rest[0].text for field in LINK_FIELDS)
+    value = resolve_constant(file, values[0])
+    is_bandwidth = isinstance(value, tree.Number) and not find_currency(value.unit)
+    return is_bandwidth or len(values) > 1
 
 
 def find_preset_value(block: tree.Block, name: tree.Name) -> tree.Value | None:

@@ -4,6 +4,7 @@
     train.optimizer.lr=1e-3                      an argument of a call
     replicas.site.consistency.every=10           an argument in `replicas over site`
     mesh.site=4    hardware.site=1 Gbit/s, 5 ms  an axis size, a network link
+    parallelism.chip=zero(stage = 2)             a strategy, or `replicas` for none
     rate=0.1                                     a `let` constant
     data.files=corpus/*.txt                      a string, with or without quotes
 
@@ -30,6 +31,8 @@ from diamond.dsl.override_paths import (
     find_setting_field,
     find_written_argument,
     get_statement_key,
+    has_link,
+    means_link,
     resolve_constant,
     suggest_path,
     takes_string,
@@ -38,7 +41,7 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse_statement
 from diamond.dsl.vocabulary.arguments import find_field
 from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, BlockForm, find_block_form
-from diamond.dsl.vocabulary.hardware import ACCELERATORS, Hardware
+from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
 from diamond.dsl.vocabulary.tables import find_argument
 
@@ -49,6 +52,8 @@ STRING_LITERAL = re.compile(r'"[^"]*"')
 UNQUOTED_STRING = re.compile(r"""[^\s"';#()]+""")
 # Characters that would end the statement, and so allow a second one to be injected.
 SEPARATOR = re.compile(r"[;\r\n#]")
+# In place of a strategy: the axis gets plain replicas.
+REPLICAS = "replicas"
 NOT_ONE_VALUE = "an override must set exactly one value"
 
 
@@ -104,7 +109,7 @@ def _parse_values(
     # statement takes comma-separated values.
     is_in_hardware = len(path) == 2 and path[0].text == "hardware"
     is_link = is_in_hardware and (
-        not find_field(Hardware, path[1].text) or stripped[0].isdigit()
+        not find_field(Hardware, path[1].text) or has_link(file, path[1].text)
     )
     prefix, suffix = ("hardware { link it = ", " }") if is_link else ("let it = ", "")
     statement, errors = parse_statement(
@@ -184,7 +189,28 @@ def _set_in_block(
     if not rest:
         _reject_path(f"`{word.text}` is a block: set one of its settings", path[-1])
     new_block = _set_statement(file, block, form, rest, values)
-    return replace(file, items=_replace_node(file.items, old_block, new_block))
+    file = replace(file, items=_replace_node(file.items, old_block, new_block))
+    is_strategy = form.body == "strategies" and len(rest) == 1
+    if is_strategy and isinstance(values[0], tree.Name) and values[0].text == REPLICAS:
+        return replace_strategy_by_replicas(file, values[0].span)
+    return file
+
+
+def replace_strategy_by_replicas(file: tree.File, span: Span) -> tree.File:
+    """Swaps the statement whose strategy is at `span` for `replicas over AXIS { }`."""
+    items: list[tree.Let | tree.Block] = []
+    for item in file.items:
+        items.append(item)
+        if not isinstance(item, tree.Block):
+            continue
+        for old in item.select(tree.StrategySetting):
+            if old.strategy.span == span:
+                others = tuple(node for node in item.statements if node is not old)
+                items[-1] = replace(item, statements=others)
+                items.append(
+                    tree.Block(tree.Name(REPLICAS, span), None, old.axis, (), span)
+                )
+    return replace(file, items=tuple(items))
 
 
 def _set_statement(
@@ -197,12 +223,10 @@ def _set_statement(
     """Edits the statement named by `path[0]`. The rest selects a part of its value."""
     key, *rest = path
     statements = {get_statement_key(node): node for node in reversed(block.statements)}
-    if key.text == "device" and form.body == "links":
-        # An axis may be called `device` too, and then the value tells which is meant.
-        is_kind = isinstance(values[0], tree.Name) and values[0].text in ACCELERATORS
-        kind = tree.Setting if is_kind else tree.LinkSetting
-        nodes = {get_statement_key(node): node for node in block.select(kind)}
-        statements = nodes if is_kind else statements | nodes
+    if form.body == "links" and find_field(Hardware, key.text):
+        kind = tree.LinkSetting if means_link(file, path, values) else tree.Setting
+        nodes = reversed(block.select(kind))
+        statements = {get_statement_key(node): node for node in nodes}
     old = statements.get(key.text)
     field = find_setting_field(block, key.text)
     family = field.spec.family if field else None
@@ -211,7 +235,7 @@ def _set_statement(
         new = _set_in_link(old, rest, values)
     elif isinstance(old, tree.StrategySetting):
         strategy = _set_in_value(file, old.strategy, rest, values[0], "strategy")
-        if not isinstance(strategy, tree.Name | tree.Call):
+        if not isinstance(strategy, tree.Name | tree.Call | tree.Auto):
             _reject_path("a strategy must be a name or a call", key)
         new = replace(old, strategy=strategy)
     elif isinstance(old, tree.Setting):

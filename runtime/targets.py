@@ -142,8 +142,10 @@ def _describe_tpus(name: str, num_devices: int) -> list[jax.Device]:
 
 def compile_for_target(scheme: Scheme, task: Task, shapes: BatchShapes) -> Program:
     """Builds the program for the scheme's `device`. Its steps cannot be run."""
-    assert scheme.device is not None
-    devices = describe_devices(scheme.device, math.prod(a.size for a in scheme.mesh))
+    assert scheme.accelerator is not None
+    devices = describe_devices(
+        scheme.accelerator, math.prod(a.size for a in scheme.mesh)
+    )
     with wrap_value_errors():
         return build_program(scheme, task, shapes, devices)
 
@@ -161,7 +163,7 @@ def count_compiled_bytes(program: Program) -> int:
             for part in program.executables.compile_step_parts(due)
         ]
     except Exception as error:
-        name, size = program.scheme.device, program.mesh.size
+        name, size = program.scheme.accelerator, program.mesh.size
         if is_out_of_memory(error):
             raise SetupError(
                 f"does not fit on {name}: {format_reason(error)}; "

@@ -31,6 +31,7 @@ ROOMS = {
         "override_paths",
         "overrides",
         "load",
+        "holes",
     ),
     "compiler": (
         "device_grid",

@@ -151,7 +151,9 @@ def _units() -> str:
     rows = [
         (
             measure.noun,
-            join_words(UNITS[unit]).replace(" or ", ", "),
+            "a currency's code and `/h`, such as `USD/h`"
+            if unit == "price"
+            else join_words(UNITS[unit]).replace(" or ", ", "),
             "no" if measure.allows_bare_number else "yes",
         )
         for unit, measure in QUANTITIES.items()

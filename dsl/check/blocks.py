@@ -11,6 +11,7 @@ recorded in `ctx.invalid_paths`, which suppresses follow-on errors about it.
 from dataclasses import replace
 from typing import Any
 
+from diamond.dsl.check.auto import report_auto
 from diamond.dsl.check.context import (
     INVALID,
     Context,
@@ -238,7 +239,13 @@ def _read_strategies(block: tree.Block, ctx: Context) -> tuple[Parallel, ...]:
         first_span = ctx.spans.setdefault(path, statement.axis.span)
         # A duplicate is discarded, but errors in its arguments are reported.
         target = Target("parallelism", axis, path)
-        strategy = read_term(statement.strategy, "strategy", target, ctx)
+        strategy: Any
+        if isinstance(statement.strategy, tree.Auto):
+            target = replace(target, description=f"the strategy over `{axis}`")
+            field, _ = list_fields(Parallel)
+            strategy = report_auto(statement.strategy.span, field, target, ctx)
+        else:
+            strategy = read_term(statement.strategy, "strategy", target, ctx)
         if first_span != statement.axis.span:
             ctx.report(
                 "D041",

@@ -17,7 +17,7 @@ from pathlib import PurePath
 from typing import NamedTuple
 
 from diamond.dsl.check.blocks import read_block, read_name
-from diamond.dsl.check.context import MAX_DIAGNOSTICS, Context, ErrorLimitError
+from diamond.dsl.check.context import MAX_DIAGNOSTICS, Context, ErrorLimitError, Hole
 from diamond.dsl.check.messages import check_unique
 from diamond.dsl.check.pretrained import apply_pretrained_config
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
@@ -105,6 +105,14 @@ def check_file(
     warnings = [d for d in diagnostics if d.severity == "warning"]
     reported = _sort_unique(errors + warnings[: MAX_DIAGNOSTICS - len(errors)])
     return CheckResult(None if errors else scheme, tuple(reported), ctx.spans)
+
+
+def collect_holes(file: tree.File) -> list[Hole]:
+    """Returns each use of an `auto` in a syntax tree, whatever errors it has."""
+    ctx = Context()
+    with contextlib.suppress(ErrorLimitError):
+        _read_file(file, Scheme("holes"), ctx)
+    return ctx.holes
 
 
 def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:

@@ -18,6 +18,7 @@ from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.legality.finding import SchemePath as SchemePath
 from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
+from diamond.dsl.vocabulary.arguments import Field
 
 MAX_DEPTH = 32
 MAX_DIAGNOSTICS = 100
@@ -91,6 +92,32 @@ class Owner:
         return "setting" if self.is_block else "argument"
 
 
+HoleKind = Literal["consistency", "compression", "strategy", "number", "other"]
+
+
+@record
+class Hole:
+    """An `auto` that stands for a value that is still to be chosen.
+
+    Attributes:
+        path: The place of the value, as on the left of `--set`.
+        kind: What is to be chosen. The planner cannot choose an `"other"`.
+        axis: The mesh axis of the enclosing `replicas` block or strategy, if any.
+        field: The declaration of the argument or setting.
+        term: The name of the enclosing call, e.g. `local`, if any.
+        span: The position of the word, which is global: see `load.SourceMap`.
+        shared_paths: The other places that get the same value, through a constant.
+    """
+
+    path: str
+    kind: HoleKind
+    axis: str | None
+    field: Field | None
+    term: str | None
+    span: Span
+    shared_paths: tuple[str, ...] = ()
+
+
 @dataclass(slots=True)
 class Context:
     """The state of checking one file.
@@ -105,6 +132,7 @@ class Context:
         top_level_names: The blocks and constants so far, to detect duplicates.
         depth: Current nesting depth of constants and optax calls.
         current_constant: The constant that is being expanded, if any.
+        holes: Each use of an `auto` so far.
     """
 
     constants: dict[str, tree.Let] = field(default_factory=dict)
@@ -115,6 +143,7 @@ class Context:
     top_level_names: dict[str, tree.Name] = field(default_factory=dict)
     depth: int = 0
     current_constant: tree.Let | None = None
+    holes: list[Hole] = field(default_factory=list)
 
     def is_constant(self, name: str) -> bool:
         """Whether `name` is a constant that is in scope."""

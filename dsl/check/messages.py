@@ -17,7 +17,6 @@ from diamond.dsl.check.suggestions import (
     suggest_term,
 )
 from diamond.dsl.diagnostics.diagnostic import Label
-from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
@@ -138,25 +137,11 @@ def check_unique(
     return first is name
 
 
-def report_auto(
-    span: Span, target: Target, expected: str | None, is_required: bool, ctx: Context
-) -> Invalid:
-    """Rejects the value `auto`, which is reserved for a future planner."""
-    omit_hint = "" if is_required else f", or omit `{target.name}` to use its default"
-    return ctx.report(
-        "D034",
-        f"{target} is `auto`, but this release has no planner to choose a value",
-        span,
-        expected=expected,
-        help=f"write a value{omit_hint}",
-    )
-
-
 def describe_value(node: tree.Value) -> str:
     """Describes a syntax node for an error message.
 
     Example:
-        >>> describe_value(tree.Boolean(True, Span(0, 4)))
+        >>> describe_value(tree.Boolean(True))
         'the boolean `true`'
     """
     match node:

@@ -9,10 +9,10 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+from diamond.dsl.check.auto import report_auto
 from diamond.dsl.check.context import INVALID, Context, Invalid, Target
 from diamond.dsl.check.messages import (
     check_unique,
-    report_auto,
     report_early_use,
     report_type_mismatch,
 )
@@ -105,7 +105,7 @@ def _read_parameter(
             expected=EXPECTED_SCHEDULE if parameter.kind == "schedule" else "one value",
         )
     if isinstance(node, tree.Auto):
-        return report_auto(node.span, target, None, parameter.is_required, ctx)
+        return report_auto(node.span, parameter.field, target, ctx)
     if parameter.kind == "schedule" and not isinstance(node, tree.Number):
         return read_optax_call(node, target, ctx, SCHEDULES)
     field = parameter.field

@@ -19,8 +19,9 @@ from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary import units
-from diamond.dsl.vocabulary.arguments import Field
+from diamond.dsl.vocabulary.arguments import Field, list_fields
 from diamond.dsl.vocabulary.check_value import check_value, describe_expected
+from diamond.dsl.vocabulary.hardware import Price, find_currency
 from diamond.dsl.vocabulary.phases import Epochs
 
 Scalar = int | float | bool | str
@@ -62,6 +63,29 @@ def _read_number(
     if error and not was_term_value(target.owner, field.name, value):
         return ctx.add(error, node.span)
     return float(value) if float in field.scalar_types else value
+
+
+def read_price(
+    node: tree.Value, field: Field, target: Target, ctx: Context
+) -> Price | Invalid:
+    """Evaluates a number with a unit such as `USD/h`."""
+    if isinstance(node, tree.Name):
+        return _report_unknown_constant(node, field, target, ctx)
+    if not isinstance(node, tree.Number):
+        return _report_wrong_type(node, field, target, ctx)
+    expected = describe_expected(field)
+    currency = find_currency(node.unit)
+    if currency is None:
+        help_text = "write the currency's code in three capital letters, and `/h`"
+        if units.QUANTITY_BY_UNIT.get(node.unit or "") == "bits_per_second":
+            help_text = f"for an axis of this name, write `link {field.name} = ...`"
+        problem = f"cannot be in `{node.unit}`" if node.unit else "needs a unit"
+        message = f"{target} {problem}"
+        return ctx.report("D027", message, node.span, expected=expected, help=help_text)
+    amount_field, _ = list_fields(Price)
+    if error := check_value(node.value, amount_field, str(target)):
+        return ctx.add(dataclasses.replace(error, expected=expected), node.span)
+    return Price(float(node.value), currency)
 
 
 def _read_text(

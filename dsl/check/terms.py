@@ -14,12 +14,11 @@ from collections.abc import Sequence
 from dataclasses import MISSING
 from typing import Any
 
+from diamond.dsl.check.auto import report_auto
 from diamond.dsl.check.context import INVALID, Context, Invalid, Owner, Target
 from diamond.dsl.check.messages import (
     check_unique,
-    describe_allowed,
     list_term_names,
-    report_auto,
     report_missing,
     report_type_mismatch,
     report_unimplemented_term,
@@ -27,7 +26,7 @@ from diamond.dsl.check.messages import (
     report_unknown_term,
 )
 from diamond.dsl.check.optax_calls import read_optax_call
-from diamond.dsl.check.scalars import read_scalar, report_not_a_list
+from diamond.dsl.check.scalars import read_price, read_scalar, report_not_a_list
 from diamond.dsl.check.suggestions import suggest_without_quotes
 from diamond.dsl.deprecated import rename_argument
 from diamond.dsl.diagnostics.wording import find_nearest, join_words
@@ -64,10 +63,11 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
         with ctx.expand_constant(node, target) as definition:
             return read_value(definition, field, target, ctx)
     if isinstance(node, tree.Auto) and "auto" not in field.spec.choices:
-        expected = describe_allowed(field)
-        return report_auto(node.span, target, expected, field.is_required, ctx)
+        return report_auto(node.span, field, target, ctx)
     if isinstance(node, tree.Schedule):
         return _read_schedule(node, field, target, ctx)
+    if field.spec.unit == "price":
+        return read_price(node, field, target, ctx)
     if field.spec.family == "optimizer":
         return read_optax_call(node, target, ctx)
     if field.spec.family is not None and field.item_field is None:

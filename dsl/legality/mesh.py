@@ -122,6 +122,30 @@ def check_unused_links(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
+def check_prices(scheme: Scheme) -> Iterator[Finding]:
+    """Requires that a spot price can be weighed against the regular one."""
+    if scheme.spot is None:
+        return
+    if scheme.interruptions is None:
+        yield Finding(
+            "D176",
+            "`spot` needs `interruptions`: the time they waste is part of the cost",
+            ("hardware", "spot"),
+            help="add `interruptions = hosts(every = 6 h, absence = 5 min)` with the "
+            "figures of your hosts, or write `price` for hosts that stay",
+            depends_on=(("hardware", "interruptions"),),
+        )
+    if scheme.price is not None and scheme.price.currency != scheme.spot.currency:
+        yield Finding(
+            "D177",
+            f"`spot` is in {scheme.spot.currency}, but `price` is in "
+            f"{scheme.price.currency}",
+            ("hardware", "spot"),
+            help="give both in the same currency",
+            labels=((("hardware", "price"), "the other price"),),
+        )
+
+
 def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
     """Limits the number of axes and of phases per schedule.
 
@@ -166,8 +190,13 @@ def _check_implemented(
     """Checks one term, such as `local(every = 8)`, of the given vocabulary family."""
     alternatives = [row.name for row in FAMILIES[family] if row.is_implemented]
     if isinstance(term, Auto):
-        message = f"`{path[-1]}` is `auto`, but this release has no planner"
-        yield Finding("D034", message, path, expected=join_words(alternatives))
+        # Only a scheme from Python gets here, and the planner reads files.
+        help_text = "write a value"
+        if family != "centralization" and path[-1] == family:
+            help_text += ", or put the scheme in a file and run `diamondc plan FILE`"
+        message = f"`{family}` is `auto`, and a run never guesses"
+        expected = join_words(alternatives)
+        yield Finding("D034", message, path, expected=expected, help=help_text)
         return
     row = next(row for row in FAMILIES[family] if row.term is type(term))
     if not row.is_implemented:

@@ -55,6 +55,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     mesh.check_conflicting_roles,
     mesh.check_unused_axes,
     mesh.check_unused_links,
+    mesh.check_prices,
     mesh.check_unimplemented_terms,
     training.check_empty_scheme,
     training.check_optimizer_call,

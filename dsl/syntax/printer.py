@@ -10,6 +10,7 @@ from functools import partial
 
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import Field, list_fields
+from diamond.dsl.vocabulary.hardware import Price
 from diamond.dsl.vocabulary.optax.signatures import ALIASES, find_signature
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
 from diamond.dsl.vocabulary.tables import term_name
@@ -66,6 +67,8 @@ def build_node(
             return tree.String(value)
         case tuple():
             return tree.List(tuple(map(build_child, value)))
+        case Price(amount, currency):
+            return _build_number(amount, f"{currency}/h")
         case Auto():
             return tree.Auto()
         case Scheduled(phases):

@@ -4,6 +4,7 @@ The path comes from the user and may name anything, so reading must not block on
 or exhaust memory on a huge file.
 """
 
+import codecs
 import os
 import re
 import stat
@@ -51,6 +52,21 @@ def read_source(path: str | os.PathLike[str]) -> Source:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise _make_read_error(name, (reason or "unknown reason").lower()) from None
+
+
+def restore_encoding(path: str | os.PathLike[str], text: str) -> str:
+    """Gives a new text for a file what `read_source` takes from the one that it has.
+
+    That is a byte order mark, and bare CRs as line ends.
+
+    Raises:
+        OSError: If the file cannot be read.
+    """
+    contents = _read_bytes(os.fspath(path))
+    old = contents.decode("utf-8", "replace")
+    if _convert_line_ends(old) != old:
+        text = re.sub(r"(?<!\r)\n", "\r", text)
+    return f"\ufeff{text}" if contents.startswith(codecs.BOM_UTF8) else text
 
 
 def _convert_line_ends(text: str) -> str:

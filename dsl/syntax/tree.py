@@ -152,7 +152,7 @@ class LinkSetting:
 class StrategySetting:
     """`strategy over axis` in `parallelism`."""
 
-    strategy: Name | Call
+    strategy: Name | Call | Auto
     axis: Name
     span: Span = NO_SPAN
 

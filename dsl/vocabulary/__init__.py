@@ -7,6 +7,7 @@ from diamond.dsl.vocabulary.consistency import *
 from diamond.dsl.vocabulary.data import *
 from diamond.dsl.vocabulary.evaluation import *
 from diamond.dsl.vocabulary.hardware import Hosts as Hosts
+from diamond.dsl.vocabulary.hardware import Price as Price
 from diamond.dsl.vocabulary.losses import *
 from diamond.dsl.vocabulary.metrics import *
 from diamond.dsl.vocabulary.models import *

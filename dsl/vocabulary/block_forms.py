@@ -63,7 +63,8 @@ BLOCKS = (
         "hardware",
         header="nothing",
         body="links",
-        doc="the network links of the axes, and how often hosts are lost",
+        doc="the network links of the axes, the devices and their price, and how often "
+        "hosts are lost",
         example="hardware { link site = 1 Gbit/s, 30 ms }",
         term=Hardware,
     ),

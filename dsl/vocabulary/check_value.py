@@ -82,6 +82,8 @@ def describe_expected(field: Field) -> str:
         return join_words(str(number) for number in spec.allowed_numbers)
     if spec.choices:
         return join_words(spec.choices)
+    if spec.unit == "price":
+        return units.QUANTITIES["price"].description
     if spec.is_identifier:
         return "a name, without quotes"
     if bool in field.scalar_types:

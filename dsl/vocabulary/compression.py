@@ -40,13 +40,14 @@ def _exclude_arg() -> Any:
     return arg("name patterns of tensors to send uncompressed", default=())
 
 
-def _density_arg(default: float) -> Any:
+def _density_arg(default: float, *, allows_auto: bool = False) -> Any:
     return arg(
         "fraction of the values that is sent",
         default=default,
         unit="ratio",
         exclusive_minimum=0.0,
         maximum=1.0,
+        allows_auto=allows_auto,
     )
 
 
@@ -173,7 +174,7 @@ class TopK(Compression):
         >>> codec = TopK(density=0.001)
     """
 
-    density: float = _density_arg(0.01)
+    density: float = _density_arg(0.01, allows_auto=True)
     feedback: bool = _feedback_arg()
     exclude: tuple[str, ...] = _exclude_arg()
 
@@ -188,7 +189,7 @@ class TileTopK(Compression):
         >>> codec = TileTopK(density=1 / 64, decay=0.95)
     """
 
-    density: float = _density_arg(0.03125)
+    density: float = _density_arg(0.03125, allows_auto=True)
     tile: int = arg(
         "longest side of a tile; each side divides that of the matrix",
         default=64,
@@ -199,6 +200,7 @@ class TileTopK(Compression):
         "bits per value; 1 is the sign, and 16 and 32 are floats",
         default=2,
         allowed_numbers=(1, 2, 4, 8, 16, 32),
+        allows_auto=True,
     )
     mean: str = arg(
         "the members over which a value is averaged",
@@ -264,7 +266,7 @@ class PowerSgd(Compression):
         >>> codec = PowerSgd(rank=4, start=100)
     """
 
-    rank: int = arg("rank of the factors", default=1, minimum=1)
+    rank: int = arg("rank of the factors", default=1, minimum=1, allows_auto=True)
     start: int = arg(
         "initial steps without compression", default=0, unit="steps", minimum=0
     )

@@ -110,7 +110,9 @@ class Pipelined(Consistency):
     A delay lowers the largest stable learning rate.
     """
 
-    delay: int = arg("steps of delay", default=1, unit="steps", minimum=1)
+    delay: int = arg(
+        "steps of delay", default=1, unit="steps", minimum=1, allows_auto=True
+    )
 
 
 @accept_old_arguments
@@ -191,7 +193,9 @@ class Local(Consistency):
         >>> diloco = Local(every=500, outer=Nesterov(lr=0.7, momentum=0.9))
     """
 
-    every: int = arg("steps between exchanges", unit="steps", minimum=1)
+    every: int = arg(
+        "steps between exchanges", unit="steps", minimum=1, allows_auto=True
+    )
     outer: Outer = arg("outer optimizer", default=Average(), family="outer")
     state: str = arg(
         "handling of the inner optimizer's state at an exchange",
@@ -210,6 +214,7 @@ class Local(Consistency):
         unit="steps",
         minimum=0,
         cites=_CITE_STREAMING_DILOCO,
+        allows_auto=True,
     )
     merge: float = arg(
         "weight of the replica's local parameters when merging",

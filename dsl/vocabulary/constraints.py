@@ -14,7 +14,9 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.phases import Scheduled
 
 # The quantities that a number can measure, each named after its base unit.
-Quantity = Literal["steps", "epochs", "bytes", "bits_per_second", "seconds", "ratio"]
+Quantity = Literal[
+    "steps", "epochs", "bytes", "bits_per_second", "seconds", "ratio", "price"
+]
 MAX_INT64 = 2**63 - 1
 # Words that start a statement, which cannot be names.
 RESERVED_WORDS = frozenset({"let", "include", "link"})
@@ -46,6 +48,7 @@ class ArgumentSpec:
         allows_bare_name: Whether quotes are optional for a string that is a valid name.
         cites: `(value, BibTeX key)` pairs, cited if the argument has that value. `...`
             matches every non-default value.
+        allows_auto: Whether `diamondc plan` can choose the value.
     """
 
     doc: str = ""
@@ -65,6 +68,7 @@ class ArgumentSpec:
     length: int | None = None
     allows_bare_name: bool = False
     cites: tuple[tuple[object, str], ...] = ()
+    allows_auto: bool = False
 
     @property
     def is_unquoted(self) -> bool:

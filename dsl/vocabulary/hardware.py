@@ -1,9 +1,10 @@
-"""The settings of the `hardware` block: the kind of device, and how hosts fail.
+"""The settings of the `hardware` block: the devices, their price and failures.
 
     hardware { device = h100; interruptions = hosts(every = 6 h, absence = 5 min) }
+    hardware { device = measured; price = 2.10 USD/h }
 
-`diamondc explain` uses them to say whether a run fits, and to estimate the training
-time lost to failures. Neither changes the training. In Python, times are in seconds.
+They serve estimates: whether a run fits, how long it takes and what it costs. None of
+them changes the training. In Python, times are in seconds.
 """
 
 import re
@@ -33,6 +34,8 @@ ACCELERATORS = {
     "v5e": Accelerator("tpu", "TPU v5 lite", int(15.75 * 2**30)),
     "v6e": Accelerator("tpu", "TPU v6 lite", int(31.25 * 2**30)),
 }
+# As a `device`: whatever the machine at hand has, with speeds that are measured on it.
+MEASURED = "measured"
 _HOPPER_SXM = {"bf16": 989.0, "tf32": 494.5, "fp32": 67.0, "fp64": 67.0}
 # Peak TFLOP/s of dense products by their type, which is half of what NVIDIA's data
 # sheets give "with sparsity". A key matches the whole name that JAX reports, since
@@ -87,6 +90,37 @@ class Hosts(Term):
 
 
 @record
+class Price(Term):
+    """What one device costs an hour, written `2.10 USD/h` in a file.
+
+    Example:
+        >>> Price(2.1, "USD")
+        Price(amount=2.1, currency='USD')
+    """
+
+    amount: float = arg("money for one device and one hour", exclusive_minimum=0.0)
+    currency: str = arg("code of the currency, in three capital letters")
+
+    def __post_init__(self) -> None:
+        Term.__post_init__(self)
+        if find_currency(f"{self.currency}/h") is None:
+            raise ValueError(
+                "`currency` of `Price` must be three capital letters, such as `USD`, "
+                f"not `{self.currency}`"
+            )
+
+
+def find_currency(unit: str | None) -> str | None:
+    """Returns the currency of a price's unit, or None for any other unit.
+
+    Example:
+        >>> find_currency("CHF/h"), find_currency("GB/s")
+        ('CHF', None)
+    """
+    return unit[:3] if unit and re.fullmatch("[A-Z]{3}/h", unit) else None
+
+
+@record
 class Hardware(Term):
     """The settings of the `hardware` block, apart from its `link` statements."""
 
@@ -96,8 +130,15 @@ class Hardware(Term):
         family="interruptions",
     )
     device: str | None = arg(
-        "the kind of device for which `explain --certify` and `compile` compile; a run "
-        "uses the devices that it finds",
+        "the kind of device for which `explain --certify` and `compile` compile and "
+        "times are estimated; `measured` is the machine at hand. A run uses the "
+        "devices that it finds",
         default=None,
-        choices=tuple(ACCELERATORS),
+        choices=(*ACCELERATORS, MEASURED),
+    )
+    price: Price | None = arg("what one device costs", default=None, unit="price")
+    spot: Price | None = arg(
+        "what one device costs on a host that suffers `interruptions`",
+        default=None,
+        unit="price",
     )

@@ -24,7 +24,7 @@ class Zero(Term):
         >>> fsdp = Parallel(Zero(stage=3), axis="host")
     """
 
-    stage: int = arg("ZeRO stage", default=3, minimum=1, maximum=3)
+    stage: int = arg("ZeRO stage", default=3, minimum=1, maximum=3, allows_auto=True)
     compression: Compression = arg(
         "codec for the reduce-scatter of gradients",
         default=NoCompression(),

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 @record
 class Auto:
-    """The value `auto`. It is reserved for a future planner and currently rejected."""
+    """The value `auto`. No scheme runs with it: `diamondc plan` fills it in a file."""
 
 
 AUTO = Auto()

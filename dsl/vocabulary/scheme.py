@@ -22,7 +22,7 @@ from diamond.dsl.vocabulary.consistency import Consistency as Consistency
 from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.data import Data
-from diamond.dsl.vocabulary.hardware import Hardware, Hosts
+from diamond.dsl.vocabulary.hardware import MEASURED, Hardware, Hosts, Price
 from diamond.dsl.vocabulary.models import Model
 from diamond.dsl.vocabulary.parallelism import Strategy
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
@@ -68,7 +68,9 @@ class Link(Term):
 class Parallel(Term):
     """Assigns a parallelism strategy, such as `Zero()` or `Tensor()`, to an axis."""
 
-    strategy: Strategy = arg("parallelism strategy", family="strategy")
+    strategy: Strategy = arg(
+        "parallelism strategy", family="strategy", allows_auto=True
+    )
     axis: str = arg("name of the axis", is_identifier=True)
 
 
@@ -113,12 +115,14 @@ class Replicas(Term):
         default=Synchronous(),
         family="consistency",
         allows_schedule=True,
+        allows_auto=True,
     )
     compression: Compression | Auto | Scheduled[Compression] = arg(
         "encoding of the values that are sent",
         default=NoCompression(),
         family="compression",
         allows_schedule=True,
+        allows_auto=True,
     )
     redundancy: Redundancy | None = arg(
         "straggler mitigation", default=None, family="redundancy"
@@ -150,7 +154,10 @@ class Scheme:
         shards: Logical names of parameter dims, for tensor parallelism.
         policy: Limits on the traffic between sites, if any.
         interruptions: Host failure model for cost estimates, if any.
-        device: The kind of accelerator that the scheme is meant for, if any.
+        device: The kind of accelerator that the scheme is meant for, or `"measured"`
+            for the machine at hand, if any.
+        price: What one device costs an hour, if known.
+        spot: The same on hosts that suffer `interruptions`, if known.
 
     Raises:
         ValueError: If `name` is not a valid identifier.
@@ -175,6 +182,8 @@ class Scheme:
     policy: Policy | None = None
     interruptions: Hosts | None = None
     device: str | None = None
+    price: Price | None = None
+    spot: Price | None = None
 
     def __post_init__(self) -> None:
         violation = find_name_violation(self.name)
@@ -193,6 +202,11 @@ class Scheme:
             if isinstance(value, Scheduled) or not matches_hint(value, field.type):
                 raise TypeError(f"`{field.name}` of a scheme must be {expected}")
         Hardware(device=self.device)  # Checks the name.
+
+    @property
+    def accelerator(self) -> str | None:
+        """The key in `ACCELERATORS` that `device` names, or None if it names none."""
+        return None if self.device == MEASURED else self.device
 
 
 def drop_plugins(scheme: Scheme) -> Scheme:

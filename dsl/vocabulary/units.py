@@ -74,6 +74,8 @@ QUANTITIES: dict[Quantity, QuantityInfo] = {
     "seconds": QuantityInfo("a time", "`30 ms`, `5 min` or `6 h`"),
     "bits_per_second": QuantityInfo("a bandwidth", "`1 Gbit/s` or `400 Gbit/s`"),
     "bytes": QuantityInfo("a size", "`4 GiB` or `512 MB`"),
+    # It has no row in `UNITS`, since currencies do not convert: see `hardware.Price`.
+    "price": QuantityInfo("a price", "`2.10 USD/h` or `0.7 EUR/h`"),
 }
 
 

@@ -71,7 +71,7 @@ def compile(
     with freeze_imports():
         from diamond.runtime.training.session import open_session
 
-    is_for_target = scheme.device is not None and num_devices is None
+    is_for_target = scheme.accelerator is not None and num_devices is None
     session = open_session(
         scheme,
         Path(file).parent,

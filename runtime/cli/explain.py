@@ -81,7 +81,7 @@ def explain(
         from diamond.runtime.training.session import open_session
 
     certify = certify or num_devices is not None
-    device = scheme.device if certify and num_devices is None else None
+    device = scheme.accelerator if certify and num_devices is None else None
     warn = pass_warnings(print_note)
     with wrap_value_errors():
         # In federated training, this machine may have the files of only some sites.

@@ -140,7 +140,8 @@ def run_session(
             engine = session.program
             devices = list(engine.mesh.devices.flat)
             count_bytes = make_byte_counter(session.plan)
-            if scheme.device and (other := describe_mismatch(scheme.device, devices)):
+            kind = scheme.accelerator
+            if kind and (other := describe_mismatch(kind, devices)):
                 progress.note(other)
             if engine.executables.overlapped:
                 axes = join_words(engine.executables.overlapped, "and")

@@ -117,7 +117,7 @@ class Session:
     def estimate_activations(self) -> Plan:
         """Returns the plan with an estimate of the memory of activations."""
         shapes = self.data.example_shapes()
-        is_on_cpu = self.scheme.device is None
+        is_on_cpu = self.scheme.accelerator is None
         return add_activation_memory(self.plan, self.task, shapes, is_on_cpu=is_on_cpu)
 
     def explain(self) -> str:
@@ -125,9 +125,11 @@ class Session:
         shapes = self.data.example_shapes()
         plan = add_flops(self.estimate_activations(), self.task, shapes)
         sections = [explain(plan)]
-        if self.scheme.device is not None:
+        if self.scheme.accelerator is not None:
             size = sum(item.bytes for item in plan.memory if item.name != ON_HOST)
-            sections.append(targets.describe_fit(self.scheme.device, size, "estimated"))
+            sections.append(
+                targets.describe_fit(self.scheme.accelerator, size, "estimated")
+            )
         if self.scheme.interruptions is not None:
             sections.append(describe_interruptions(self.scheme))
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
@@ -164,7 +166,7 @@ class Session:
     @cached_property
     def program(self) -> Program:
         """The compiled program. All processes must first read this together."""
-        if self.engine is None and self.scheme.device is not None:
+        if self.engine is None and self.scheme.accelerator is not None:
             shapes = self.data.example_shapes()
             return targets.compile_for_target(self.scheme, self.task, shapes)
         mesh_devices = self.list_devices(with_twins=self.has_twins)

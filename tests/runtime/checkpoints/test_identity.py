@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import (
     Synchronous,
     Train,
 )
+from diamond.dsl.vocabulary.hardware import Price
 from diamond.runtime.checkpoints.identity import (
     check_identity,
     describe_run,
@@ -62,6 +63,7 @@ HARMLESS = {
     "checkpoint": train(checkpoint=5),
     "name": changed(name="other"),
     "hardware": changed(hardware=(Link("site", 1e9),)),
+    "prices": changed(price=Price(2.1, "USD"), device="measured"),
 }
 
 HARMFUL = {

@@ -1,0 +1,62 @@
+"""Decides which `auto` the planner can fill, and reports each as an error.
+
+A scheme with an `auto` never loads. The checker notes each one as a `Hole`, and
+`dsl.holes` puts values in their place before it checks the file again.
+"""
+
+from diamond.dsl.check.context import Context, Hole, HoleKind, Invalid, Target
+from diamond.dsl.check.messages import describe_allowed
+from diamond.dsl.diagnostics.source import Span
+from diamond.dsl.vocabulary.arguments import Field
+
+# The kind of a hole that the planner can fill, by the block that it is in and the path
+# below the block's axis. An argument of the term at such a path is a "number".
+KINDS: dict[tuple[str, ...], HoleKind] = {
+    ("replicas", "consistency"): "consistency",
+    ("replicas", "compression"): "compression",
+    ("parallelism",): "strategy",
+}
+
+
+def report_auto(span: Span, field: Field, target: Target, ctx: Context) -> Invalid:
+    """Notes the hole at `span`, and reports that it has to be filled."""
+    hole = _describe_hole(span, field, target)
+    ctx.holes.append(hole)
+    if hole.kind != "other":
+        message = f"{target} is `auto`, and a run never guesses"
+        help_text = "run `diamondc plan FILE` to choose it, or write a value"
+        return ctx.report("D034", message, span, help=help_text)
+    is_in_phase = hole.axis is not None and any(map(str.isdigit, target.path))
+    what = (
+        "within a schedule" if is_in_phase and field.spec.allows_auto else "this value"
+    )
+    can_omit = not field.is_required and target.path[-1] == target.name
+    omit_hint = f", or omit `{target.name}` to use its default" if can_omit else ""
+    return ctx.report(
+        "D034",
+        f"{target} is `auto`, but the planner cannot choose {what}",
+        span,
+        expected=describe_allowed(field),
+        help=f"write a value{omit_hint}",
+    )
+
+
+def _describe_hole(span: Span, field: Field, target: Target) -> Hole:
+    path = target.path
+    has_axis = path[0] in ("replicas", "parallelism")
+    place = (path[0], *path[2:])
+    kind: HoleKind = "other"
+    if field.spec.allows_auto and place in KINDS:
+        kind = KINDS[place]
+    elif field.spec.allows_auto and field.is_numeric and place[:-1] in KINDS:
+        kind = "number"
+    is_in_call = target.owner != path[0] and path[0] not in ("hardware", "shards")
+    return Hole(
+        # `--set` has no words for the phases of a schedule or the items of a list.
+        path=".".join(part for part in path if part.isidentifier()),
+        kind=kind,
+        axis=path[1] if has_axis else None,
+        field=field,
+        term=target.owner if is_in_call else None,
+        span=span,
+    )

@@ -1,0 +1,263 @@
+"""Finds the words `auto` in a file, and puts values in their place.
+
+    replicas over site { consistency = local(every = auto); compression = auto }
+
+Each such word is a *hole*. The planner tries values with `load_filled`, which edits the
+syntax tree, so that diagnostics point at the user's text. `fill_holes` writes the same
+values into the text, and `list_overrides` gives them as options for `--set`.
+
+Throughout, `values` maps the `path` of a hole to the text of a value. For a strategy,
+the text `replicas` stands for a plain `replicas over AXIS { }`.
+"""
+
+import dataclasses
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+from diamond.dsl.check.checker import collect_holes
+from diamond.dsl.check.context import Hole as Hole
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
+from diamond.dsl.diagnostics.source import Source, Span
+from diamond.dsl.load import (
+    LoadResult,
+    ParsedSource,
+    check_parsed,
+    parse_with_overrides,
+)
+from diamond.dsl.overrides import REPLICAS as REPLICAS
+from diamond.dsl.overrides import replace_strategy_by_replicas
+from diamond.dsl.syntax import tree
+from diamond.dsl.syntax.formatter import format_text
+from diamond.dsl.syntax.parser import parse, parse_value
+from diamond.dsl.syntax.spans import replace_spans
+
+
+def find_holes(source: Source, overrides: Sequence[str] = ()) -> tuple[Hole, ...]:
+    """Returns the holes of a file and its overrides, in the order of the text.
+
+    An `auto` in a constant is one hole, however often the constant is used.
+
+    Raises:
+        SchemeError: If the text has syntax errors, or an override cannot be applied.
+
+    Example:
+        >>> text = "replicas over site { consistency = local(every = auto) }"
+        >>> [(hole.path, hole.kind) for hole in find_holes(Source("a", text))]
+        [('replicas.site.consistency.every', 'number')]
+    """
+    return _parse_holes(source, tuple(overrides))[1]
+
+
+@lru_cache(maxsize=8)
+def _parse_holes(
+    source: Source, overrides: tuple[str, ...]
+) -> tuple[ParsedSource, tuple[Hole, ...]]:
+    parsed = parse_with_overrides(source, overrides)
+    if parsed.errors:
+        errors = tuple(map(parsed.source_map.to_local_spans, parsed.errors))
+        raise SchemeError(errors, source)
+    holes: dict[Span, Hole] = {}
+    for use in collect_holes(parsed.file):
+        hole = holes.setdefault(use.span, use)
+        if hole is use:
+            continue
+        # One value has to suit every use.
+        kind = hole.kind if use.kind == hole.kind else "other"
+        paths = (*hole.shared_paths, use.path)
+        holes[use.span] = replace(hole, kind=kind, shared_paths=paths)
+    return parsed, tuple(holes[span] for span in sorted(holes))
+
+
+def check_fillable(source: Source, overrides: Sequence[str] = ()) -> None:
+    """Raises the errors that no choice of values can mend, as a `SchemeError`.
+
+    They include each hole that the planner cannot fill.
+    """
+    parsed, holes = _parse_holes(source, tuple(overrides))
+    marker = Diagnostic("D034", "")
+    located = (
+        locate_hole(source, overrides, hole, marker)
+        for hole in holes
+        if hole.kind != "other"
+    )
+    fillable = {(d.code, d.span, d.source) for d in located}
+    try:
+        check_parsed(parsed)
+    except SchemeError as error:
+        rest = [
+            d for d in error.diagnostics if (d.code, d.span, d.source) not in fillable
+        ]
+        if any(diagnostic.severity == "error" for diagnostic in rest):
+            raise SchemeError(tuple(rest), source) from None
+
+
+def locate_hole(
+    source: Source, overrides: Sequence[str], hole: Hole, diagnostic: Diagnostic
+) -> Diagnostic:
+    """Points a diagnostic at a hole, in the file or in the override that made it."""
+    parsed, _ = _parse_holes(source, tuple(overrides))
+    return parsed.source_map.to_local_spans(replace(diagnostic, span=hole.span))
+
+
+def load_filled(
+    source: Source, overrides: Sequence[str], values: Mapping[str, str]
+) -> LoadResult:
+    """Loads a file with values in its holes. The file is parsed only the first time.
+
+    Raises:
+        SchemeError: As `load_source` does. An error in a value points at its `auto`.
+
+    Example:
+        >>> source = Source("a", "mesh { chip = 2 }; parallelism { auto over chip }")
+        >>> load_filled(source, (), {"parallelism.chip": "replicas"}).scheme.parallelism
+        ()
+    """
+    parsed, holes = _parse_holes(source, tuple(overrides))
+    file = parsed.file
+    nodes = {}
+    # In reverse, since each new `replicas` block goes before those added earlier.
+    for hole, text in reversed(_pair_values(holes, values)):
+        if _means_replicas(hole, text):
+            file = replace_strategy_by_replicas(file, hole.span)
+        else:
+            nodes[hole.span] = _parse_at(text, hole.span)
+    return check_parsed(parsed._replace(file=_substitute(file, nodes)))
+
+
+def list_overrides(
+    source: Source, overrides: Sequence[str], values: Mapping[str, str]
+) -> tuple[str, ...]:
+    """Returns `overrides`, followed by those that put the values into the holes.
+
+    Example:
+        >>> source = Source("a", "replicas over site { compression = auto }")
+        >>> list_overrides(source, (), {"replicas.site.compression": "int8"})
+        ('replicas.site.compression=int8',)
+    """
+    pairs = _pair_values(find_holes(source, overrides), values)
+    fillings = [
+        f"{path}={text}"
+        for hole, text in pairs
+        for path in (hole.path, *hole.shared_paths)
+    ]
+    return (*overrides, *fillings)
+
+
+def check_writable(source: Source, overrides: Sequence[str]) -> None:
+    """Raises a `SchemeError` if a hole is in an override, and so not in the file."""
+    refusal = Diagnostic(
+        "D034",
+        "this `auto` is not in the file, so its value cannot be written there",
+        help="put the `auto` into the file, or plan without `--write`",
+    )
+    errors = [
+        locate_hole(source, overrides, hole, refusal)
+        for hole in find_holes(source, overrides)
+        if hole.span.start > len(source.text)
+    ]
+    if errors:
+        raise SchemeError(tuple(errors), source)
+
+
+def fill_holes(
+    source: Source, values: Mapping[str, str], overrides: Sequence[str] = ()
+) -> str:
+    """Returns the file's text with values in its holes. Overrides are not written.
+
+    Comments, layout and line ends stay. A file in the layout of `diamondc fmt` is
+    formatted again, since a value may need more lines or another alignment.
+    `source_file.restore_encoding` adds what reading the file took away.
+
+    Raises:
+        SchemeError: If a hole was made by an override.
+
+    Example:
+        >>> source = Source("a", "replicas over site {compression=auto} # slow")
+        >>> fill_holes(source, {"replicas.site.compression": "int8"})
+        'replicas over site {compression=int8} # slow'
+    """
+    check_writable(source, overrides)
+    pairs = _pair_values(find_holes(source, overrides), values)
+    newline = "\r\n" if "\r\n" in source.text else "\n"
+    text = source.text
+    # From the end, so that the spans of the remaining holes stay valid.
+    for hole, value in reversed(pairs):
+        if not _means_replicas(hole, value):
+            text = text[: hole.span.start] + value + text[hole.span.stop :]
+    for hole, value in reversed(pairs):
+        if _means_replicas(hole, value):
+            text = _write_replicas(text, hole, newline)
+    if format_text(source).replace("\n", newline) != source.text:
+        return text
+    return format_text(Source(source.name, text)).replace("\n", newline)
+
+
+def _pair_values(
+    holes: Sequence[Hole], values: Mapping[str, str]
+) -> list[tuple[Hole, str]]:
+    """Returns the holes that have a value, each with it, in the order of the text."""
+    if unknown := values.keys() - {hole.path for hole in holes}:
+        raise ValueError(f"there is no `auto` at `{min(unknown)}`")
+    return [(hole, values[hole.path]) for hole in holes if hole.path in values]
+
+
+def _means_replicas(hole: Hole, text: str) -> bool:
+    return hole.kind == "strategy" and text == REPLICAS
+
+
+@lru_cache(maxsize=1024)
+def _parse_at(text: str, span: Span) -> tree.Value:
+    return replace_spans(parse_value(text), span)
+
+
+def _substitute(node: Any, values: Mapping[Span, tree.Value]) -> Any:
+    """Returns a tree in which each `auto` at one of the spans has become its value."""
+    if isinstance(node, tree.Auto):
+        return values.get(node.span, node)
+    if isinstance(node, tuple):
+        return tuple(_substitute(item, values) for item in node)
+    if isinstance(node, tree.Name | Span) or not dataclasses.is_dataclass(node):
+        return node
+    return type(node)(*(_substitute(child, values) for child in vars(node).values()))
+
+
+def _write_replicas(text: str, hole: Hole, newline: str) -> str:
+    """Removes `auto over AXIS`, and adds `replicas over AXIS { }` after its block."""
+    block, statement = next(_iter_open_strategies(text, hole))
+    replicas = f"replicas over {hole.axis} {{ }}"
+    before, after = text[: block.span.start], text[block.span.stop :]
+    head = text[block.span.start : statement.span.start]
+    tail = text[statement.span.stop : block.span.stop]
+    if len(block.statements) == 1 and "#" not in head + tail:
+        return before + replicas + after
+    # One separator goes with the statement, or its line if it has one to itself.
+    if separator := re.match(r"[ \t]*;[ \t]*", tail):
+        tail = tail[separator.end() :]
+    elif re.search(r";[ \t]*\Z", head):
+        head = head.rstrip(" \t").removesuffix(";")
+    if head.rstrip(" \t").endswith("\n"):
+        tail = tail.lstrip(" \t")
+        if tail.startswith(("\n", "\r\n")):
+            head, tail = head.rstrip(" \t"), tail.partition("\n")[2]
+    # A comment after the closing brace stays on its line.
+    comment = re.match(r"([ \t]*#[^\r\n]*)?", after)
+    assert comment is not None
+    rest = after[comment.end() :]
+    return before + head + tail + comment[0] + newline + replicas + rest
+
+
+def _iter_open_strategies(
+    text: str, hole: Hole
+) -> Iterator[tuple[tree.Block, tree.StrategySetting]]:
+    """Yields the statements `auto over AXIS` for a hole's axis, with their blocks."""
+    file, _ = parse(Source("", text))
+    for block in file.blocks if file else ():
+        for statement in block.select(tree.StrategySetting):
+            if (
+                isinstance(statement.strategy, tree.Auto)
+                and statement.axis.text == hole.axis
+            ):
+                yield block, statement
