@@ -35,3 +35,4 @@ from diamond.compiler.plan.plan import ON_HOST as ON_HOST
 from diamond.compiler.plan.plan import TEMPORARIES as TEMPORARIES
 from diamond.compiler.plan.plan import MemoryItem as MemoryItem
 from diamond.compiler.plan.plan import Plan as Plan
+from diamond.compiler.plan.work import Work as Work

@@ -9,7 +9,8 @@ step, so one plan may compile to several programs (see `list_step_variants`).
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from diamond.compiler.plan.axes import MeshAxis, TensorSpec, to_local_tensor
@@ -19,6 +20,8 @@ from diamond.compiler.plan.messages import (
     StrategyTraffic,
     select_busiest_traffic,
 )
+from diamond.compiler.plan.transports import Transport, estimate_mean_seconds
+from diamond.compiler.plan.work import Work
 from diamond.dsl.vocabulary import Call
 
 # Names of the two `MemoryItem`s that are not persistent device state: the first is only
@@ -66,6 +69,7 @@ class Plan:
         memory: Per-device memory breakdown.
         equations: Lines of pseudocode for the step.
         seed: Seed for randomness in exchanges, such as stochastic rounding.
+        work: What one device computes in a step, or None until that has been counted.
 
     Example:
         >>> axes = (MeshAxis("site", 2, is_loose=True), MeshAxis("host", 4))
@@ -96,6 +100,7 @@ class Plan:
     memory: tuple[MemoryItem, ...] = ()
     equations: tuple[str, ...] = ()
     seed: int = 0
+    work: Work | None = None
 
     @property
     def axis_sizes(self) -> dict[str, int]:
@@ -163,19 +168,23 @@ class Plan:
                 bytes_by_axis[axis.name] += message.wire_bytes(axis.size) * rate
         return bytes_by_axis
 
-    def wire_seconds(self) -> dict[str, float]:
+    def wire_seconds(self, transport: Transport = "gloo") -> dict[str, float]:
         """Returns the mean communication time per step, by axis name.
 
         The estimate assumes no overlap with computation. Axes without a declared
         bandwidth are omitted.
         """
         return {
-            axis.name: _estimate_seconds(axis, self._iter_axis_rates(axis))
+            axis.name: estimate_mean_seconds(
+                axis, self._iter_axis_rates(axis), transport
+            )
             for axis in self.axes
             if axis.bandwidth
         }
 
-    def exchange_seconds(self, exchange: Exchange) -> float | None:
+    def exchange_seconds(
+        self, exchange: Exchange, transport: Transport = "gloo"
+    ) -> float | None:
         """Returns the mean time per step that `exchange` occupies the link of its axis.
 
         Returns None if the axis has no declared bandwidth.
@@ -183,11 +192,8 @@ class Plan:
         axis = self.axis(exchange.agreement.axis)
         if not axis.bandwidth:
             return None
-        rates = self._iter_exchange_rates(self.exchanges.index(exchange))
-        # A message that names an axis uses a different link.
-        return _estimate_seconds(
-            axis, [(message, rate) for message, rate in rates if not message.axis]
-        )
+        rates = self.iter_exchange_rates(exchange, axis)
+        return estimate_mean_seconds(axis, rates, transport)
 
     def messages_at(
         self, due: Mapping[str, int]
@@ -219,41 +225,54 @@ class Plan:
             outer for outer in self.exchanges[index + 1 :] if outer.resets_optimizer
         ]
 
-    def _iter_exchange_rates(self, index: int) -> Iterator[tuple[Message, float]]:
-        """Yields `(message, mean sends per step)` for `self.exchanges[index]`."""
-        exchange = self.exchanges[index]
-        due_steps = exchange.due_steps(self.steps)
-        # Discount the rounds in which `messages_at` skips the optimizer state.
-        reset_steps: set[int] = set()
-        for outer in self._list_later_resets(index):
-            reset_steps.update(
-                step for step in outer.due_steps(self.steps) if step in due_steps
-            )
+    def iter_exchange_rates(
+        self, exchange: Exchange, axis: MeshAxis
+    ) -> Iterator[tuple[Message, float]]:
+        """Yields `(message, mean sends per step)` of an exchange over one axis."""
         for message, rate in exchange.message_rates(self.steps):
-            if message.is_optimizer_state and reset_steps:
-                rate *= 1 - len(reset_steps) / len(due_steps)
+            if axis.name != (message.axis or exchange.agreement.axis):
+                continue
+            if message.is_optimizer_state and rate:
+                rate *= 1 - self._find_reset_share(exchange)
             yield message, rate
+
+    def _find_reset_share(self, exchange: Exchange) -> float:
+        """Returns the share of rounds in which `messages_at` skips optimizer state."""
+        due_steps = exchange.due_steps(self.steps)
+        resets = self._list_later_resets(self.exchanges.index(exchange))
+        shared = [_intersect(due_steps, x.due_steps(self.steps)) for x in resets]
+        return _count_union(shared) / len(due_steps)
+
+    def iter_strategy_rates(self, axis: MeshAxis) -> Iterator[tuple[Message, float]]:
+        """Yields the same for the parallelism strategies, on the busiest device."""
+        for traffic in select_busiest_traffic(self.traffic):
+            if axis.name in traffic.axes:
+                yield from Counter(traffic.messages).items()
 
     def _iter_axis_rates(self, axis: MeshAxis) -> Iterator[tuple[Message, float]]:
         """Yields `(message, mean sends per step)` for the busiest device of an axis."""
-        for traffic in select_busiest_traffic(self.traffic):
-            if axis.name in traffic.axes:
-                yield from ((message, 1.0) for message in traffic.messages)
-        for index, exchange in enumerate(self.exchanges):
-            for message, rate in self._iter_exchange_rates(index):
-                if axis.name == (message.axis or exchange.agreement.axis):
-                    yield message, rate
+        yield from self.iter_strategy_rates(axis)
+        for exchange in self.exchanges:
+            yield from self.iter_exchange_rates(exchange, axis)
 
 
-def _estimate_seconds(axis: MeshAxis, rates: Iterable[tuple[Message, float]]) -> float:
-    """Estimates the time per step, at `bits / bandwidth + hops * latency` a message."""
-    assert axis.bandwidth
-    seconds = 0.0
-    for message, rate in rates:
-        transmission = message.wire_bytes(axis.size) * 8 / axis.bandwidth
-        latency = message.hops(axis.size) * (axis.latency or 0.0)
-        seconds += (transmission + latency) * rate
-    return seconds
+def _intersect(first: range, second: range) -> range:
+    """Returns the steps that are in both ranges, without visiting those of a run."""
+    period = math.lcm(first.step, second.step)
+    late = first[len(range(first.start, second.start, first.step)) :]
+    start = next((s for s in late[: period // first.step] if s in second), None)
+    if start is None:
+        return range(0)
+    return range(start, min(first.stop, second.stop), period)
+
+
+def _count_union(ranges: list[range]) -> int:
+    """Counts the steps that are in any range, by inclusion and exclusion."""
+    ranges = [steps for steps in ranges if steps]
+    return sum(
+        len(steps) - _count_union([_intersect(steps, x) for x in ranges[:index]])
+        for index, steps in enumerate(ranges)
+    )
 
 
 # The `(name, pattern)` of every exchange that is active at one step. It is hashable

@@ -15,6 +15,7 @@ Both directions go through the plain dicts and lists of `plan_to_data`.
 import dataclasses
 import json
 import typing
+from types import UnionType
 from typing import Any
 
 from diamond.compiler.plan import Plan
@@ -156,6 +157,8 @@ def _from_data(cls: Any, data: Any) -> Any:
         return data
     if cls is str and data.keys() == {"text"}:  # An equation, see `_format_node`.
         return data["text"]
+    if isinstance(cls, UnionType):  # An optional node.
+        cls = typing.get_args(cls)[0]
     types = {field.name: field.type for field in dataclasses.fields(cls)}
     fields = {}
     for name, value in data.items():

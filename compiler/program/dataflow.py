@@ -18,8 +18,8 @@ SizeFn = Callable[[Any], int]  # Maps a jaxpr variable to its size in bytes.
 
 # Primitives whose outputs share the memory of their inputs.
 _RESHAPES = {"reshape", "squeeze", "expand_dims"}
-_ALIASING = _RESHAPES | {"bitcast_convert_type", "copy", "name"}
-_ALIASING |= {"optimization_barrier", "stop_gradient"}
+ALIASING = _RESHAPES | {"bitcast_convert_type", "copy", "name"}
+ALIASING |= {"optimization_barrier", "stop_gradient"}
 # Parameters under which call primitives, such as `jit`, store their body.
 _BODY_PARAMS = ("jaxpr", "call_jaxpr", "fun_jaxpr")
 
@@ -135,7 +135,7 @@ def _flatten_jaxpr(
             reshaped_vars.update(
                 [var for var, x in results.items() if _is_var(x) and x in reshaped_vars]
             )
-        elif name in _ALIASING:
+        elif name in ALIASING:
             env.update(zip(eqn.outvars, inputs, strict=False))
             if name in _RESHAPES:
                 reshaped_vars.update(eqn.outvars)

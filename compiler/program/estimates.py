@@ -7,7 +7,7 @@ roughly doubles planning time. Both work on shapes and need no device mesh.
 """
 
 import math
-from dataclasses import replace
+from dataclasses import astuple, replace
 from typing import Any
 
 import jax
@@ -22,8 +22,9 @@ from diamond.compiler.compat import (
     unwrap_jaxpr,
 )
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
-from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan
-from diamond.compiler.plan.plan import list_step_variants
+from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan, Work
+from diamond.compiler.plan.plan import DueExchanges, list_step_variants
+from diamond.compiler.program.count_work import count_work
 from diamond.compiler.program.liveness import (
     count_device_bytes,
     count_host_bytes,
@@ -35,17 +36,22 @@ from diamond.compiler.step.task import BatchShapes, Task
 
 
 @pause_collector()
-def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
-    """Sets `plan.flops` to the cost of the loss and gradient of one batch shard.
+def add_flops(
+    plan: Plan, task: Task, batch_shapes: BatchShapes, *, is_on_cpu: bool = True
+) -> Plan:
+    """Sets `plan.flops` and `plan.work`, neither of which depends on the exchanges.
 
-    The count is XLA's cost analysis of the unsharded model before optimization, or None
-    if the backend provides no analysis. A `scan` counts with all its iterations.
+    `flops` is the cost of the loss and gradient of one batch shard. It is XLA's cost
+    analysis of the unsharded model before optimization, or None if the backend provides
+    no analysis. A `scan` counts with all its iterations.
 
     Args:
         plan: Plan that determines how the batch is sharded.
         task: The model and loss to analyze.
         batch_shapes: Shapes and dtypes of a global batch.
+        is_on_cpu: Which code to count where a CPU runs other code than an accelerator.
     """
+    plan = add_work(plan, task, batch_shapes, is_on_cpu=is_on_cpu)
     num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     # Gradient coding processes every example `plan.repeats` times.
     local_batch = {}
@@ -62,6 +68,35 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
     flops = float(cost["flops"]) + _count_repeated_flops(jaxpr, {})
     # Attention spans the full sequence, so divide the result and not the input shape.
     return replace(plan, flops=flops / num_token_shards)
+
+
+@pause_collector()
+def add_work(
+    plan: Plan, task: Task, batch_shapes: BatchShapes, *, is_on_cpu: bool = True
+) -> Plan:
+    """Sets only `plan.work`, which is all that the cost model needs of `add_flops`."""
+    jaxpr, _ = _trace_step(plan, task, batch_shapes, frozenset())
+    work = count_work(jaxpr, is_on_cpu=is_on_cpu)
+    # XLA's partitioner divides the work only later, and is assumed to do so evenly.
+    num_parts = math.prod(
+        plan.axis(t.axis).size for t in plan.traffic if t.by_partitioner
+    )
+    shares = Work(*(count / num_parts for count in astuple(work)))
+    return replace(plan, work=replace(shares, kernels=work.kernels))
+
+
+def _trace_step(
+    plan: Plan, task: Task, batch_shapes: BatchShapes, due: DueExchanges
+) -> tuple[core.Jaxpr, int]:
+    """Returns a step without dead code, and the number of leaves of its state."""
+    # A plan without a mesh runs on one device, under a placeholder axis.
+    sizes = {a.name: a.size for a in plan.axes} if plan.axes else {"device": 1}
+    lowering = Lowering(make_context(plan, task, make_abstract_mesh(sizes)))
+    state = lowering.abstract_state()
+    batch = repeat_shapes(plan.axes, batch_shapes)
+    jaxpr = jax.make_jaxpr(lowering.make_step(due))(state, batch).jaxpr
+    jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), instantiate=True)
+    return jaxpr, len(jax.tree.leaves(state))
 
 
 def _count_repeated_flops(jaxpr: core.Jaxpr, cache: dict[core.Jaxpr, float]) -> float:
@@ -110,17 +145,10 @@ def add_activation_memory(
     """
     if any(traffic.by_partitioner for traffic in plan.traffic):
         return plan
-    # A plan without a mesh runs on one device, under a placeholder axis.
-    sizes = {a.name: a.size for a in plan.axes} if plan.axes else {"device": 1}
-    lowering = Lowering(make_context(plan, task, make_abstract_mesh(sizes)))
-    state = lowering.abstract_state()
-    batch = repeat_shapes(plan.axes, batch_shapes)
     # Take the step with the most exchanges as the worst case.
     due = max(list_step_variants(plan), key=len)
-    jaxpr = jax.make_jaxpr(lowering.make_step(due))(state, batch).jaxpr
-    jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), instantiate=True)
+    jaxpr, num_leaves = _trace_step(plan, task, batch_shapes, due)
     # The state is donated. Its leaves come first in both the inputs and the outputs.
-    num_leaves = len(jax.tree.leaves(state))
     aliases = list(zip(jaxpr.outvars[:num_leaves], jaxpr.invars, strict=False))
     if not is_on_cpu:
         # One kernel writes all new state of a parameter, so no old state is copied.

@@ -1,24 +1,19 @@
-"""Estimates the training time lost to host failures, for `diamondc explain`.
+"""Reports the training time lost to host failures, for `diamondc explain`.
 
-Two ways to run are compared. On a single mesh, any failure rolls all hosts back to the
-last checkpoint. With islands, each host trains a replica in separate processes, and a
-failed host loses only its work since the last exchange.
-
-The main result is the goodput, the fraction of time spent on steps that are not rolled
-back. Hosts are assumed to fail independently and at a constant rate.
-
-The model ignores the time to write checkpoints and to detect a hung host, failures
-during a pause, and periods with too few islands to continue.
-
-References: J. T. Daly, A higher order estimate of the optimum checkpoint interval for
-restart dumps, Future Generation Computer Systems, 2006.
+One mesh is compared with islands, the members of `--engine actors`. The formulas are in
+`compiler/cost/goodput.py`.
 """
 
-import math
 from typing import Any, NamedTuple
 
+from diamond.compiler.cost.goodput import (
+    compute_goodput,
+    count_steps_at_risk,
+    has_members,
+)
+from diamond.compiler.cost.machine import Engine
 from diamond.dsl.diagnostics.wording import format_count, format_table
-from diamond.dsl.vocabulary import Coded, Hosts, Replicas, Scheme, Train, list_phases
+from diamond.dsl.vocabulary import Coded, Scheme, members
 
 # The step time is unknown before a run, so several are tabulated. A time of 0 gives the
 # upper bound on goodput.
@@ -66,63 +61,23 @@ def estimate_interruptions(scheme: Scheme) -> dict[str, InterruptionCost]:
         {'mesh': 0.53, 'islands': 0.99}
     """
     assert scheme.interruptions is not None
-    num_hosts = scheme.mesh[0].size if scheme.mesh else 1
-    costs = {"mesh": _estimate_mesh(scheme.interruptions, num_hosts, scheme.train)}
-    replicas = next((r for r in scheme.replicas if r.axis == scheme.mesh[0].name), None)
-    if replicas is not None and num_hosts > 1:
-        num_steps = scheme.train.steps
-        costs["islands"] = _estimate_islands(scheme.interruptions, replicas, num_steps)
+    costs = {"mesh": _estimate_cost(scheme, "mesh")}
+    if has_members(scheme):
+        costs["islands"] = _estimate_cost(scheme, "actors")
     return costs
 
 
-def _estimate_mesh(failures: Hosts, num_hosts: int, train: Train) -> InterruptionCost:
-    """Estimates the cost if any failure discards all steps since the checkpoint."""
-    period = min(train.checkpoint, train.steps) if train.checkpoint else train.steps
-    rate = num_hosts / failures.every
-    goodput = {
-        t: _compute_goodput(rate, period * t, failures.absence) for t in STEP_SECONDS
-    }
-    return InterruptionCost(failures.absence, period / 2, num_hosts, goodput)
-
-
-def _estimate_islands(
-    failures: Hosts, replicas: Replicas, num_steps: int
-) -> InterruptionCost:
-    """Estimates the cost if a failed host loses its steps since the last exchange."""
-    # If the exchange period changes over time, use the longest, which favors the mesh.
-    rules = [p.value for p in list_phases(replicas.consistency) if p.start < num_steps]
-    period = min(max(getattr(rule, "every", 1) for rule in rules), num_steps)
-    rate = 1 / failures.every
-    # A restarted island waits for the next exchange, half a period on average.
-    goodput = {
-        t: _compute_goodput(rate, period * t, failures.absence + period * t / 2)
-        for t in STEP_SECONDS
-    }
-    if not isinstance(replicas.redundancy, Coded):
-        return InterruptionCost(0.0, period / 2, hosts_set_back=1, useful_time=goodput)
-    # Gradient coding loses no work while any island of a group is running.
-    group_size = replicas.redundancy.stragglers + 1
-    goodput = {t: 1 - (1 - share) ** group_size for t, share in goodput.items()}
-    return InterruptionCost(0.0, 0.0, hosts_set_back=0, useful_time=goodput)
-
-
-def _compute_goodput(
-    rate: float, interval_seconds: float, pause_seconds: float
-) -> float:
-    """Returns the expected fraction of time spent on work that survives.
-
-    With x = rate * interval, completing an interval takes (e^x - 1) (1 / rate + pause)
-    seconds on average, retries included.
-
-    Args:
-        rate: Failures per second.
-        interval_seconds: Work that must be restarted if a failure interrupts it.
-        pause_seconds: Time from a failure until work resumes.
-    """
-    x = rate * interval_seconds
-    # This form of x / (e^x - 1) cannot overflow. The limit at x = 0 is 1.
-    efficiency = x * math.exp(-x) / -math.expm1(-x) if x else 1.0
-    return efficiency / (1 + rate * pause_seconds)
+def _estimate_cost(scheme: Scheme, engine: Engine) -> InterruptionCost:
+    assert scheme.interruptions is not None
+    goodput = {t: compute_goodput(scheme, t, engine) for t in STEP_SECONDS}
+    steps_lost = count_steps_at_risk(scheme, engine) / 2
+    if engine == "mesh":
+        num_hosts = scheme.mesh[0].size if scheme.mesh else 1
+        wait_seconds = scheme.interruptions.absence
+        return InterruptionCost(wait_seconds, steps_lost, num_hosts, goodput)
+    if isinstance(members.find_outer_replicas(scheme).redundancy, Coded):
+        return InterruptionCost(0.0, 0.0, hosts_set_back=0, useful_time=goodput)
+    return InterruptionCost(0.0, steps_lost, hosts_set_back=1, useful_time=goodput)
 
 
 def serialize_interruptions(scheme: Scheme) -> dict[str, Any]:

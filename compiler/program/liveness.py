@@ -48,7 +48,7 @@ _EXPENSIVE = _parse_names("""
     gather exp exp2 log log1p tanh logistic rsqrt sqrt div sin cos pow erf rem
     expm1 nextafter erf_inv cbrt
 """)
-_FUSIBLE = _CHEAP | _EXPENSIVE
+FUSIBLE = _CHEAP | _EXPENSIVE
 
 
 def count_device_bytes(var: Any) -> int:
@@ -150,7 +150,7 @@ def _mark_ancestors(ops: list[OpNode]) -> None:
         for array in op.outputs:
             # This is an approximation, since `_mark_fused` needs these sets first.
             is_reused = op.name in _EXPENSIVE and len(array.readers) > 1
-            is_stored = is_reused or op.name not in _FUSIBLE
+            is_stored = is_reused or op.name not in FUSIBLE
             array.ancestors = ancestors | (1 << index)
             array.stored_ancestors = ancestors if is_stored else stored_ancestors
 
@@ -177,13 +177,13 @@ def _has_large_operands(op: OpNode, array: ArrayNode) -> bool:
 
 def _can_fuse(ops: list[OpNode], op: OpNode, array: ArrayNode) -> bool:
     """Whether every reader of `array` can compute it inline instead of loading it."""
-    if op.name not in _FUSIBLE:
+    if op.name not in FUSIBLE:
         return False
     readers = [ops[index] for index in array.readers]
     for reader in readers:
         # A matrix product absorbs a transpose into its dimension numbers.
         absorbs_transpose = op.name == "transpose" and reader.name == "dot_general"
-        if reader.name not in _FUSIBLE and not absorbs_transpose:
+        if reader.name not in FUSIBLE and not absorbs_transpose:
             return False
     num_uses = len(readers) + 1 if array.is_result else len(readers)
     if num_uses <= 1:
@@ -205,7 +205,7 @@ def _mark_run_times(ops: list[OpNode]) -> None:
             if not array.is_fused:
                 op.runs_during |= 1 << index
             for reader in array.readers:
-                recomputes = array.is_recomputed and ops[reader].name in _FUSIBLE
+                recomputes = array.is_recomputed and ops[reader].name in FUSIBLE
                 if array.is_fused or recomputes:
                     op.runs_during |= ops[reader].runs_during
 
@@ -239,7 +239,7 @@ def _count_reused_bytes(
     expiring = {array for array in temporaries if _find_last_read(ops, array) == index}
     if carry:
         return sum(array.num_bytes for array in expiring if array in carry)
-    if op.name not in _FUSIBLE or not _is_temporary(op.outputs[0]):
+    if op.name not in FUSIBLE or not _is_temporary(op.outputs[0]):
         return 0
     num_bytes = op.outputs[0].num_bytes
     return num_bytes if any(array.num_bytes == num_bytes for array in expiring) else 0

@@ -77,7 +77,7 @@ def _count_equation(
     # A `cond` counts as its costliest branch, and a `while` as one iteration.
     counts = [_count_jaxpr(body, inputs) for body in bodies]
     flops = max((flops for flops, _ in counts), default=0)
-    flops += _count_product(equation) * (1 + sum(inputs))
+    flops += count_product_flops(equation) * (1 + sum(inputs))
     results = [outputs for _, outputs in counts]
     if name != "while" and {len(each) for each in results} == {len(equation.outvars)}:
         return flops, [any(branches) for branches in zip(*results, strict=True)]
@@ -86,7 +86,7 @@ def _count_equation(
     return flops, [any(inputs) and name != "stop_gradient"] * len(equation.outvars)
 
 
-def _count_product(equation: core.JaxprEqn) -> int:
+def count_product_flops(equation: core.JaxprEqn) -> int:
     """Returns two FLOPs for each term of a product, or 0 for any other operation."""
     operands: list[Any] = [atom.aval for atom in equation.invars]
     if equation.primitive.name == "dot_general":

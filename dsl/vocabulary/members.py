@@ -6,14 +6,24 @@ compiler and the runtime use these helpers to choose a coordination protocol, an
 derive the scheme (the training configuration) for the members that are present.
 """
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from diamond.dsl.vocabulary.centralization import ParameterServer
-from diamond.dsl.vocabulary.consistency import Asynchronous, Hogwild, StaleSynchronous
-from diamond.dsl.vocabulary.phases import list_phases
+from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.consistency import (
+    Asynchronous,
+    Hogwild,
+    StaleSynchronous,
+    Synchronous,
+)
+from diamond.dsl.vocabulary.parallelism import Zero
+from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
+from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS
 
 # Rules under which the server applies each gradient on arrival, without averaging.
 STALE_RULES = (Asynchronous, StaleSynchronous, Hogwild)
@@ -72,3 +82,54 @@ def resize_members(scheme: Scheme, num_members: int) -> Scheme:
         data = replace(data, batch=data.batch // outermost.size * num_members)
     mesh = (replace(outermost, size=num_members), *inner_axes)
     return replace(scheme, mesh=mesh, data=data)
+
+
+def list_actor_problems(scheme: Scheme) -> list[str]:
+    """Returns what keeps a complete group of members from running as actors."""
+    problems = []
+    if scheme.policy:
+        problems.append("`policy` is only supported by the mesh engine; remove it")
+    if needs_server(find_outer_replicas(scheme)):
+        problems += _find_server_problems(scheme)
+    return problems
+
+
+def _find_server_problems(scheme: Scheme) -> Iterator[str]:
+    """Yields a message for each setting that the parameter server does not support."""
+    outer = find_outer_replicas(scheme)
+    clauses = (outer.centralization, outer.consistency, outer.compression)
+    centralization, consistency, compression = clauses
+    server = f"the parameter server of `{outer.axis}`"
+    if any(isinstance(clause, Scheduled) for clause in clauses):
+        yield f"{server} does not support schedules; use a single term per clause"
+        return
+    if not isinstance(consistency, (Synchronous, *STALE_RULES)):
+        yield f"`{term_name(consistency)}` exchanges in rounds; use it with `allreduce`"
+    if not isinstance(compression, (NoCompression, *BLOCKWISE_CODECS)):
+        yield (
+            f"{server} cannot decode `{term_name(compression)}` from a single member; "
+            "use a blockwise codec, such as `int8`"
+        )
+    has_backup = isinstance(centralization, ParameterServer) and centralization.backup
+    if has_backup and isinstance(consistency, STALE_RULES):
+        yield f"{server} never waits under `{term_name(consistency)}`; remove `backup`"
+    # Members have no optimizer and only compute gradients, so the axes inside a member
+    # must reduce gradients synchronously and without compression.
+    for name in _find_inexact_inner_axes(scheme):
+        yield (
+            f"{server} requires each member's exact gradient; remove the "
+            f"consistency, centralization and compression settings of `{name}`"
+        )
+
+
+def _find_inexact_inner_axes(scheme: Scheme) -> Iterator[str]:
+    """Yields the axes inside a member that do not compute the exact mean gradient."""
+    exact_clauses = (AllReduce(), Synchronous(), NoCompression())
+    for block in scheme.replicas:
+        clauses = (block.centralization, block.consistency, block.compression)
+        if block.axis != scheme.mesh[0].name and clauses != exact_clauses:
+            yield block.axis
+    for parallel in scheme.parallelism:
+        strategy = parallel.strategy
+        if isinstance(strategy, Zero) and strategy.compression != NoCompression():
+            yield parallel.axis

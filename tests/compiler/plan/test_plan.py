@@ -75,4 +75,4 @@ def test_wire_bytes_and_seconds_are_means_over_the_run() -> None:
         exchanges=(exchange,),
     )
     assert plan.wire_bytes() == {"site": 4000 * 2 / 10}
-    assert plan.wire_seconds() == {"site": pytest.approx((4.0 + 2 * 0.5) * 2 / 10)}
+    assert plan.wire_seconds() == {"site": pytest.approx((4.0 * 1514 / 1448 + 4 * 0.5) * 2 / 10)}

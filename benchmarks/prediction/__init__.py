@@ -1,0 +1,1 @@
+"""How well the cost model predicts step times, on hosts that are namespaces."""

@@ -1,0 +1,82 @@
+"""The speeds of a device, and those of the accelerators that a scheme can name."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from diamond.compiler.plan.transports import Transport
+from diamond.dsl.vocabulary.hardware import ACCELERATORS, find_peak_flops
+
+Engine = Literal["mesh", "actors"]
+
+# The shares of a data sheet's peaks that are assumed. Neither has been measured.
+PRODUCT_EFFICIENCY, MEMORY_EFFICIENCY = 0.65, 0.8
+# For each accelerator, its name in `PEAK_TFLOPS`, and its memory's bytes a second.
+_DATA_SHEETS = {
+    "a100": ("A100-SXM4-80GB", 2_039e9),
+    "h100": ("NVIDIA H100 80GB HBM3", 3_350e9),
+    "v5e": ("TPU v5e", 819e9),
+    "v6e": ("TPU v6e", 1_640e9),
+}
+# A TPU makes an exact fp32 product of six in bf16. That of fp64 is a guess.
+_TPU_PASSES = {"bf16": 1, "fp32": 6, "fp64": 60}
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """The speeds that one device sustains, at one precision.
+
+    Attributes:
+        name: The `device` of a scheme.
+        memory: Bytes that a program can use. A CPU's devices share them.
+        product_flops: FLOP/s in matrix products.
+        bandwidth: Bytes a second to and from memory.
+        element_rate: Results a second of fused elementwise operations.
+        kernel_seconds: Time to start an operation that is not fused.
+        step_seconds: Time that the host needs to start a step.
+        coding_rate: Values a second that pass through an exchange in `int8`.
+        platform: `"cpu"`, `"gpu"` or `"tpu"`.
+        core_share: The share of a CPU's cores that one device keeps busy.
+        num_hosts: Hosts that run on these same cores, as namespaces or containers do.
+    """
+
+    name: str
+    memory: int
+    product_flops: float
+    bandwidth: float
+    element_rate: float = float("inf")
+    kernel_seconds: float = 0.0
+    step_seconds: float = 0.0
+    coding_rate: float = float("inf")
+    platform: str = "cpu"
+    core_share: float = 1.0
+    num_hosts: int = 1
+
+    @property
+    def transport(self) -> Transport:
+        """The library that carries the collectives between hosts."""
+        return "gloo" if self.platform == "cpu" else "native"
+
+
+def look_up_machine(name: str, precision: str) -> Machine:
+    """Returns a key of `ACCELERATORS`, from its data sheet and assumed efficiencies.
+
+    Example:
+        >>> round(look_up_machine("h100", "bf16").product_flops / 1e12)
+        643
+    """
+    kind, peak_bandwidth = _DATA_SHEETS[name]
+    accelerator = ACCELERATORS[name]
+    is_tpu = accelerator.platform == "tpu"
+    peak = find_peak_flops(kind, "bf16" if is_tpu else precision)
+    assert peak is not None
+    bandwidth = MEMORY_EFFICIENCY * peak_bandwidth
+    return Machine(
+        name,
+        accelerator.memory,
+        PRODUCT_EFFICIENCY * peak / (_TPU_PASSES[precision] if is_tpu else 1),
+        bandwidth,
+        kernel_seconds=3e-6,
+        # Ten passes over values of 4 bytes: to add the residual, encode and decode.
+        coding_rate=bandwidth / 40,
+        platform=accelerator.platform,
+    )

@@ -1,0 +1,62 @@
+"""The time and the price of a whole run, on each engine and at each tariff."""
+
+from typing import Any, NamedTuple
+
+from diamond.compiler.cost.goodput import estimate_goodput, has_members
+from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.step_time import StepTime, estimate_step_time
+from diamond.compiler.plan import Plan
+from diamond.dsl.vocabulary import Scheme
+
+Price = Any
+
+
+class RunCost(NamedTuple):
+    """One way to run a scheme. The field names are keys of JSON output.
+
+    Attributes:
+        engine: As after `--engine`.
+        is_spot: Whether the devices are rented at the scheme's `spot` price.
+        step: The time of a step.
+        goodput: The share of the time that goes into steps that are kept.
+        seconds: The time of the run. Infinite if failures let no interval complete.
+        money: In the currency of the price, or None if the scheme names none.
+    """
+
+    engine: Engine
+    is_spot: bool
+    step: StepTime
+    goodput: float
+    seconds: float
+    money: float | None
+
+
+def estimate_money(seconds: float, num_devices: int, price: Price) -> float:
+    """Returns the rent of devices that are paid for all the time, busy or not."""
+    return float(seconds / 3600 * num_devices * price.amount) if price.amount else 0.0
+
+
+def estimate_runs(
+    scheme: Scheme, plan: Plan, machine: Machine, steps: float
+) -> list[RunCost]:
+    """Returns the cost of so many steps for each engine and tariff, the mesh first.
+
+    With `spot`, the scheme's `interruptions` hit only the spot hosts. Without, they
+    apply at `price`. An engine that cannot run the scheme is left out.
+    """
+    spot, full = getattr(scheme, "spot", None), getattr(scheme, "price", None)
+    tariffs = [(False, full)] if full or not spot else []
+    tariffs += [(True, spot)] if spot else []
+    engines: list[Engine] = ["mesh", "actors"] if has_members(scheme) else ["mesh"]
+    runs = []
+    for engine in engines:
+        step = estimate_step_time(plan, machine, engine)
+        interrupted = estimate_goodput(scheme, step.seconds, engine)
+        if interrupted is None:
+            continue
+        for is_spot, price in tariffs:
+            goodput = 1.0 if spot and not is_spot else interrupted
+            seconds = steps * step.seconds / goodput if goodput else float("inf")
+            money = estimate_money(seconds, plan.num_devices, price) if price else None
+            runs.append(RunCost(engine, is_spot, step, goodput, seconds, money))
+    return runs

@@ -1,0 +1,50 @@
+"""How much of a delayed exchange the following steps hide.
+
+A mean that is applied some steps later can cross while they compute. The steps then
+follow each other at the pace of the slowest of three chains: the device's own work,
+the link's, and the loop from sending a mean over applying it to sending the next.
+"""
+
+import math
+
+from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.plan import Exchange, Plan
+from diamond.dsl.vocabulary import Local, Pipelined
+
+
+def is_overlapped(
+    plan: Plan, exchange: Exchange, machine: Machine, engine: Engine
+) -> bool:
+    """Whether the device computes on while the exchange's mean crosses the link."""
+    agreement = exchange.agreement
+    rule = agreement.consistency
+    if not isinstance(rule, Pipelined | Local) or not rule.delay:
+        return False
+    if exchange.route == "server":
+        return False
+    if engine == "actors":
+        return agreement.axis == plan.axes[0].name
+    # A mesh overlaps on twin devices, which only CPUs have.
+    is_partitioned = any(traffic.by_partitioner for traffic in plan.traffic)
+    return machine.platform == "cpu" and not is_partitioned
+
+
+def estimate_wait_seconds(
+    exchange: Exchange, round_seconds: float, step_seconds: float, update_seconds: float
+) -> float:
+    """Returns how long a device waits for each round of an overlapped exchange.
+
+    Args:
+        exchange: Its rule is `local` or `pipelined`, with a delay.
+        round_seconds: From the start of a round until its mean is there.
+        step_seconds: A step if the mean is never late.
+        update_seconds: The part of a step that needs the mean.
+    """
+    rule = exchange.agreement.consistency
+    if not isinstance(rule, Local):
+        # A gradient is sent at every step, and before the update that waits.
+        return max(0.0, round_seconds - step_seconds)
+    gap = rule.every / rule.fragments  # steps from one round to the next
+    in_flight = math.ceil(rule.delay / gap)
+    late = round_seconds + update_seconds - rule.delay * step_seconds
+    return max(0.0, round_seconds - gap * step_seconds, late / in_flight)

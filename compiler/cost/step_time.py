@@ -1,0 +1,81 @@
+"""The mean time of a step: compute, coding, and the waits for links."""
+
+from typing import NamedTuple
+
+from diamond.compiler.cost.codecs import estimate_coding_seconds
+from diamond.compiler.cost.collectives import estimate_link_seconds
+from diamond.compiler.cost.compute import (
+    estimate_compute_seconds,
+    estimate_update_seconds,
+)
+from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.overlap import estimate_wait_seconds, is_overlapped
+from diamond.compiler.plan import Plan
+
+
+class StepTime(NamedTuple):
+    """The seconds of a step, on average. The field names are keys of JSON output.
+
+    Attributes:
+        seconds: The sum of `compute`, `coding` and `exposed`.
+        compute: The gradient and the update.
+        coding: For every axis, what its exchanges compute: codecs and outer steps.
+        wire: For each axis that declares a link, the time for which that is busy.
+            Collectives over other axes are taken to cost nothing.
+        exposed: For the same axes, the time for which the device waits.
+    """
+
+    seconds: float
+    compute: float
+    coding: dict[str, float]
+    wire: dict[str, float]
+    exposed: dict[str, float]
+
+
+def estimate_step_time(
+    plan: Plan, machine: Machine, engine: Engine = "mesh"
+) -> StepTime:
+    """Returns the mean over all steps of a run, without compilation and evaluation.
+
+    Raises:
+        ValueError: If the plan has not been through `add_flops`.
+    """
+    compute = estimate_compute_seconds(plan, machine)
+    links = [axis for axis in plan.axes if axis.bandwidth]
+    coding = dict.fromkeys(plan.axis_sizes, 0.0)
+    wire = {
+        axis.name: estimate_link_seconds(
+            plan, axis, plan.iter_strategy_rates(axis), machine, engine
+        )
+        for axis in links
+    }
+    exposed = dict(wire)
+    overlapped = []
+    for exchange in plan.exchanges:
+        rounds_per_step = exchange.num_due(plan.steps) / max(plan.steps, 1)
+        name = exchange.agreement.axis
+        if not rounds_per_step:
+            continue
+        round_coding = estimate_coding_seconds(plan, exchange, machine)
+        coding[name] += rounds_per_step * round_coding
+        for axis in links:
+            rates = plan.iter_exchange_rates(exchange, axis)
+            seconds = estimate_link_seconds(plan, axis, rates, machine, engine)
+            wire[axis.name] += seconds
+            if axis.name == name and is_overlapped(plan, exchange, machine, engine):
+                round_seconds = seconds / rounds_per_step + round_coding
+                overlapped.append((exchange, rounds_per_step, round_seconds))
+            else:
+                exposed[axis.name] += seconds
+
+    # What one axis waits for is time in which the means of the outer ones cross.
+    update = estimate_update_seconds(plan, machine)
+    for axis in reversed(links):
+        step = compute + sum(coding.values()) + sum(exposed.values())
+        exposed[axis.name] += sum(
+            rate * estimate_wait_seconds(exchange, seconds, step, update)
+            for exchange, rate, seconds in overlapped
+            if exchange.agreement.axis == axis.name
+        )
+    seconds = compute + sum(coding.values()) + sum(exposed.values())
+    return StepTime(seconds, compute, coding, wire, exposed)

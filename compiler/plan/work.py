@@ -1,0 +1,29 @@
+"""The plan node that counts what a device computes in a step."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """The operations of one device in a step without exchanges.
+
+    Unlike `Plan.flops`, it has the optimizer, and only the device's own shards. The
+    stages of a pipeline count as their mean.
+
+    Attributes:
+        product_flops: FLOPs of matrix products and convolutions.
+        product_bytes: Bytes of their operands and results.
+        other_bytes: The same for other operations that XLA does not fuse, such as
+            reductions, and for what a loop slices and stacks.
+        tile_bytes: The part of both that belongs to tiles of long attention, which an
+            accelerator's kernel keeps on the chip.
+        elements: Results of elementwise operations, which XLA fuses.
+        kernels: Operations that XLA does not fuse.
+    """
+
+    product_flops: float = 0.0
+    product_bytes: float = 0.0
+    other_bytes: float = 0.0
+    tile_bytes: float = 0.0
+    elements: float = 0.0
+    kernels: float = 0.0

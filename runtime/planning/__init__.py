@@ -1,0 +1,1 @@
+"""Chooses what `auto` leaves open, by predicted time, money or memory."""
