@@ -148,6 +148,35 @@ def format_si(value: float, unit: str) -> str:
     return _format_scaled(value, 1000, [unit, *(prefix + unit for prefix in "kMGTP")])
 
 
+def format_seconds(seconds: float) -> str:
+    """Formats a time with three digits, in the unit that suits it.
+
+    Example:
+        >>> [format_seconds(x) for x in (0, 0.0021, 90, 1500, 9000, 1e6, 1e9)]
+        ['0 s', '2.1 ms', '90 s', '25 min', '2.5 h', '11.6 d', '11,574 d']
+    """
+    if seconds == float("inf"):
+        return "for ever"
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            count = seconds / size
+            return f"{count:.3g} {unit}" if count < 100 else f"{count:,.0f} {unit}"
+    if seconds >= 0.9995 or not seconds:
+        return f"{seconds:.3g} s"
+    return f"{seconds * 1e3:.3g} ms" if seconds >= 1e-4 else f"{seconds * 1e6:.3g} us"
+
+
+def format_money(amount: float, currency: str) -> str:
+    """Formats an estimated amount, without the digits that it cannot have.
+
+    Example:
+        >>> [format_money(x, "EUR") for x in (0.00123, 4.5, 12345.6)]
+        ['0.0012 EUR', '4.50 EUR', '12,346 EUR']
+    """
+    style = ",.0f" if amount >= 100 else ".2f" if amount >= 0.1 else ".2g"
+    return f"{amount:{style}} {currency}"
+
+
 def _format_scaled(value: float, base: int, units: list[str]) -> str:
     for unit in units[:-1]:
         if abs(value) < base:
