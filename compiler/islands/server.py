@@ -79,7 +79,7 @@ def build_gradient_island(
     exchanges = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
     # Clipping and parameter averaging happen on the server.
     plan = replace(plan, exchanges=exchanges, clip=None, average_decay=None)
-    task = task._replace(optimizer=STORE_GRADIENT, sharded_optimizer=None)
+    task = task.with_optimizer(STORE_GRADIENT)
     return Island(scheme, task, plan, batch_shapes, devices)
 
 

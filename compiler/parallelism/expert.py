@@ -62,9 +62,6 @@ from jax.custom_derivatives import custom_vjp
 
 from diamond.dsl.vocabulary.parallelism import Expert
 
-# Logical name of the parameter dim that stacks experts.
-EXPERT_DIM = "expert"
-
 
 class ExpertSlots(NamedTuple):
     """A two-way mapping between the T k routing choices and the E C expert slots.

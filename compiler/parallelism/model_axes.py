@@ -9,12 +9,11 @@ device group for its collectives. Parameter dims are identified by logical names
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from diamond.compiler.parallelism.expert import EXPERT_DIM
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.compiler.parallelism.tensor import count_shards
-from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan import EXPERT_DIM, MeshAxis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 

@@ -19,10 +19,9 @@ from dataclasses import replace
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.expert import EXPERT_DIM
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.tensor import count_shards
-from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
+from diamond.compiler.plan import EXPERT_DIM, MeshAxis, TensorSpec, to_local_tensor
 from diamond.dsl import vocabulary
 
 

@@ -12,6 +12,7 @@ round-trip through text (see `text.py`). The main nodes are:
     Message          a single collective: operation, dtype and element count
 """
 
+from diamond.compiler.plan.axes import EXPERT_DIM as EXPERT_DIM
 from diamond.compiler.plan.axes import LAYERS as LAYERS
 from diamond.compiler.plan.axes import MeshAxis as MeshAxis
 from diamond.compiler.plan.axes import TensorSpec as TensorSpec

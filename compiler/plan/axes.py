@@ -14,6 +14,8 @@ from diamond.dsl import vocabulary
 
 # Logical name of the leading dim of parameters that are stacked across layers.
 LAYERS = "layers"
+# That of the dim which stacks the experts of a layer.
+EXPERT_DIM = "expert"
 
 
 @dataclass(frozen=True, slots=True)

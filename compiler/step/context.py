@@ -171,7 +171,7 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     manual_axes = tuple(axis for axis in plan.axes if axis.name != xla_axis)
     return StepContext(
         plan=plan,
-        task=task._replace(optimizer=optimizer),
+        task=task.with_optimizer(optimizer),
         mesh=mesh,
         exchanges=exchanges,
         replica_dims=replica_dims,

@@ -226,6 +226,10 @@ class Task(NamedTuple):
         """Whether the loss calls `gather_batch`."""
         return bool(self.differentiable_gathers)
 
+    def with_optimizer(self, optimizer: optax.GradientTransformation) -> "Task":
+        """Returns the task with one optimizer for whole parameters and for shards."""
+        return self._replace(optimizer=optimizer, sharded_optimizer=None)
+
     def abstract_params(self) -> Params:
         """Returns the parameters' shapes and dtypes without initializing them."""
         return jax.eval_shape(self.init, jax.eval_shape(lambda: jax.random.key(0)))

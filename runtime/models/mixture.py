@@ -18,7 +18,6 @@ import numpy as np
 from flax import nnx
 
 from diamond.compiler.parallelism.expert import (
-    EXPERT_DIM,
     ExpertSlots,
     assign_to_experts,
     compute_balance_loss,
@@ -26,6 +25,7 @@ from diamond.compiler.parallelism.expert import (
 )
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.compiler.plan import EXPERT_DIM
 from diamond.compiler.step.task import Params, TokenGroups
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert

@@ -17,13 +17,13 @@ import numpy as np
 from jax import lax
 
 from diamond.compiler.exchange.contract import Leaves
-from diamond.compiler.plan import TensorSpec
+from diamond.compiler.plan import EXPERT_DIM, LAYERS, TensorSpec
 
 # So many values, and their keys or sums, fit in the second-level cache of a CPU.
 _CHUNK_SIZE = 2**16
 # See `batch_tiles`.
 _LARGE_SIZE, _MAX_LARGE_TENSORS = 2**20, 8
-_STACKING_DIMS = ("layers", "expert")
+_STACKING_DIMS = (LAYERS, EXPERT_DIM)
 # A tensor with no other dims than these is the bias of a projection.
 _OUTPUT_DIMS = frozenset({"qkv", "kv", "gate", "heads", "kv_heads", "head_dim", "mlp"})
 

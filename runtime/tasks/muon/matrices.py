@@ -11,8 +11,7 @@ from typing import Any
 import jax
 from optax.contrib import MuonDimensionNumbers
 
-from diamond.compiler.parallelism.expert import EXPERT_DIM
-from diamond.compiler.plan import LAYERS
+from diamond.compiler.plan import EXPERT_DIM, LAYERS
 
 # Along these dims, one tensor holds several matrices.
 _STACKING_DIMS = ("qkv", "kv", "gate", EXPERT_DIM)
