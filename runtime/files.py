@@ -339,6 +339,13 @@ def is_running(pid: int) -> bool:
     return True
 
 
+def find_cache_directory() -> Path:
+    """Returns the user's directory for Diamond's caches, which may not exist yet."""
+    # Unlike that of `Path`, this `expanduser` does not raise for a user without a home.
+    default = os.path.expanduser("~/.cache")  # noqa: PTH111
+    return Path(os.environ.get("XDG_CACHE_HOME") or default) / "diamondc"
+
+
 def make_directory(path: Path) -> None:
     """Creates a directory and its parents if they do not exist.
 

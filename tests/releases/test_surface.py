@@ -74,6 +74,8 @@ def test_json_keys(hold, call_json, copy_release):
     outputs["explain --certify"] = call_json(
         "explain", "tiny.diamond", "--certify", *as_json
     ) | {"plan": None}
+    to_loss = ("--to", "loss=9", "--seeds", "1", "--set", "hardware.device=a100")
+    outputs["compare --to"] = call_json("compare", "tiny.diamond", *to_loss, *as_json)
     outputs["explain CODE"] = call_json("explain", "D021", *as_json)
     outputs["ast"] = call_json("compile", "sharded.diamond", "--emit", "ast")
     Path("bad.diamond").write_text("mesh { a = 2; a = 2 }")

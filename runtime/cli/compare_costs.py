@@ -1,0 +1,230 @@
+"""`diamondc compare` without `--to`: ranks schemes by their communication.
+
+Each scheme is compiled as far as its *plan*, the intermediate representation that lists
+all collectives. Costs are read from the plan, so nothing is trained and the devices
+need not exist. The comparison focuses on the outermost replica axis, which usually has
+the slowest network.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+import click
+
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_table
+from diamond.dsl.vocabulary import Link
+from diamond.runtime.cli.compare_variants import (
+    Variant,
+    find_compared_axis,
+    label_axis,
+    label_variants,
+    note_zero_latency,
+)
+from diamond.runtime.cli.output import (
+    print_diagnostics,
+    print_error,
+    print_json,
+    print_note,
+)
+from diamond.runtime.failures import InvalidSchemeError
+
+if TYPE_CHECKING:
+    from diamond.compiler.cost.machine import Machine
+    from diamond.compiler.plan import Plan
+
+CostUnit = Literal["s", "B"]
+
+
+class CostRow(NamedTuple):
+    """The estimated costs of one scheme variant. Field names are the JSON keys.
+
+    Traffic and time are per device and averaged over the steps of the run.
+
+    Attributes:
+        file: Path of the scheme.
+        tried: Overrides from `--try`, e.g. `train.remat=block`.
+        axis: Mesh axis being compared (`find_compared_axis`), or None without a mesh.
+        sent_bytes: Bytes sent over `axis`, or None if XLA's partitioner decides.
+        dense_bytes: Baseline: bytes of an uncompressed all-reduce at every step.
+        wire_seconds: Communication time summed over all axes with a declared link, or
+            None if `axis` has no declared link.
+        latency: Latency of `axis` in seconds, or None if it has no declared link.
+        memory_bytes: Device memory, including estimated activations.
+        wire_bytes_per_step: Bytes sent over each axis, by name.
+        step_seconds: Estimated time of a whole step, or None without a `device`.
+    """
+
+    file: str
+    tried: tuple[str, ...]
+    axis: str | None
+    sent_bytes: float | None
+    dense_bytes: float
+    wire_seconds: float | None
+    latency: float | None
+    memory_bytes: int
+    wire_bytes_per_step: dict[str, float]
+    step_seconds: float | None
+
+    def get_cost(self, unit: CostUnit) -> float | None:
+        """Returns the cost per step in seconds ("s") or bytes ("B"), if known."""
+        return self.wire_seconds if unit == "s" else self.sent_bytes
+
+
+def compare_costs(
+    variants: Sequence[Variant],
+    overrides: tuple[str, ...],
+    link: Link | None,
+    *,
+    link_text: str | None,
+    plot_path: Path | None,
+    output_format: str,
+) -> int:
+    """Prints the ranking of the valid variants, and returns the exit code."""
+    rows, silent_rows = [], []
+    exit_code = 0
+    for variant in variants:
+        try:
+            plan, axis, machine = _plan_variant(variant, overrides, link)
+            rows.append(_read_costs(variant, plan, axis, machine))
+            if _never_exchanges(plan, rows[-1]):
+                silent_rows.append(rows[-1])
+        except SchemeError as error:
+            print_diagnostics(error.diagnostics, error.source)
+            exit_code = 1
+        except InvalidSchemeError as error:
+            print_error(f"{variant}: {error}")
+            exit_code = 1
+    if not rows:
+        return exit_code
+    # Times are only comparable if every row has one. Unknown costs sort last.
+    unit: CostUnit = "B" if any(row.wire_seconds is None for row in rows) else "s"
+    rows.sort(key=lambda row: (row.get_cost(unit) is None, row.get_cost(unit) or 0))
+    rows.sort(key=silent_rows.__contains__)
+    for row in silent_rows:
+        print_note(
+            f"{' '.join((row.file, *row.tried))} is listed last: its replicas over "
+            f"`{row.axis}` never exchange within the run; raise train.steps"
+        )
+    if any(row.latency == 0 for row in rows):
+        note_zero_latency(_label_axis(rows))
+    if output_format == "json":
+        print_json([row._asdict() for row in rows])
+    else:
+        click.echo("\n".join(_format_rows(rows)))
+    if plot_path:
+        _plot_costs(rows, unit, plot_path, link_text)
+    return exit_code
+
+
+def _plan_variant(
+    variant: Variant, overrides: tuple[str, ...], link: Link | None
+) -> "tuple[Plan, str | None, Machine | None]":
+    """Returns the plan, the compared axis and, given a `device`, its speeds."""
+    # Load before the slow JAX import so that errors in the file appear immediately.
+    scheme, source_map = variant.load(overrides, link)
+
+    import jax
+
+    from diamond.compiler.program.estimates import add_work
+    from diamond.runtime.planning.calibration import find_machine
+    from diamond.runtime.training.session import open_session
+
+    # The flag is global, and a previously planned scheme may have enabled it.
+    jax.config.update("jax_enable_x64", scheme.train.precision == "fp64")
+    session = open_session(scheme, Path(variant.file).parent, engine=None)
+    with source_map.locate_errors():
+        plan = session.estimate_activations()
+        if (machine := find_machine(session.scheme, print_note)) is not None:
+            shapes, is_on_cpu = session.data.example_shapes(), machine.platform == "cpu"
+            plan = add_work(plan, session.task, shapes, is_on_cpu=is_on_cpu)
+    return plan, find_compared_axis(scheme), machine
+
+
+def _read_costs(
+    variant: Variant, plan: "Plan", axis: str | None, machine: "Machine | None"
+) -> CostRow:
+    from diamond.compiler.cost.step_time import estimate_step_time
+    from diamond.compiler.program.explain import count_dense_bytes
+
+    bytes_by_axis = plan.wire_bytes()
+    seconds_by_axis = plan.wire_seconds(machine.transport if machine else "gloo")
+    partitioned_axes = {
+        name for t in plan.traffic if t.by_partitioner for name in t.axes
+    }
+    seconds = sum(seconds_by_axis.values()) if axis in seconds_by_axis else None
+    # A scheme that sends nothing takes no time, even without a declared link.
+    if not partitioned_axes and not any(bytes_by_axis.values()):
+        seconds = 0.0
+    sent_bytes = bytes_by_axis[axis] if axis else 0.0
+    return CostRow(
+        *variant,
+        axis,
+        sent_bytes=None if axis in partitioned_axes else sent_bytes,
+        dense_bytes=count_dense_bytes(plan, plan.axis(axis)) if axis else 0.0,
+        wire_seconds=seconds,
+        latency=plan.axis(axis).latency if axis else None,
+        memory_bytes=sum(item.bytes for item in plan.memory),
+        wire_bytes_per_step=bytes_by_axis,
+        step_seconds=estimate_step_time(plan, machine).seconds if machine else None,
+    )
+
+
+def _never_exchanges(plan: "Plan", row: CostRow) -> bool:
+    """Returns whether a row is free only because its run ends before any exchange."""
+    if row.axis is None or row.sent_bytes != 0:
+        return False
+    axis = plan.axis(row.axis)
+    return axis.strategy is None and axis.size > 1
+
+
+def _plot_costs(
+    rows: Sequence[CostRow], unit: CostUnit, path: Path, link: str | None
+) -> None:
+    """Saves a bar chart of the rows whose cost in `unit` is known."""
+    from diamond.runtime.training.plot import plot_bars
+
+    costs = [row.get_cost(unit) for row in rows]
+    axis = _label_axis(rows)
+    links = f"link of {axis}: {link}" if link else "links: `hardware` of each scheme"
+    labels = {
+        "s": f"time on the wire, mean per step\n{links}",
+        "B": f"sent over {axis}, mean per step",
+    }
+    pairs = zip(_label_rows(rows), costs, strict=True)
+    bars = {name: cost for name, cost in pairs if cost is not None}
+    plot_bars(bars, labels[unit], unit, path)
+
+
+def _label_axis(rows: Sequence[CostRow]) -> str:
+    return label_axis(row.axis for row in rows)
+
+
+def _label_rows(rows: Sequence[CostRow]) -> list[str]:
+    return label_variants([Variant(row.file, row.tried) for row in rows])
+
+
+def _format_rows(rows: Sequence[CostRow]) -> list[str]:
+    """Returns the lines of the text table."""
+    from diamond.compiler.program.explain import format_ratio
+
+    sent_header = f"sent over {_label_axis(rows)}"
+    table = [["", sent_header, "of a dense all-reduce", "on the wire", "memory"]]
+    for name, row in zip(_label_rows(rows), rows, strict=True):
+        sent, seconds = row.sent_bytes, row.wire_seconds
+        table.append(
+            [
+                name,
+                "?" if sent is None else format_bytes(sent),
+                "" if sent is None else format_ratio(sent, row.dense_bytes),
+                "" if seconds is None else f"{seconds * 1e3:.3g} ms",
+                format_bytes(row.memory_bytes),
+            ]
+        )
+    if any(row.step_seconds is not None for row in rows):
+        times = [row.step_seconds for row in rows]
+        cells = ["" if x is None else format_seconds(x) for x in times]
+        for line, cell in zip(table, ["a step, estimated", *cells], strict=True):
+            line.insert(-1, cell)
+    return [*format_table(table), "", "bytes and time are averages per step"]

@@ -1,0 +1,222 @@
+"""Shows the results of `diamondc compare --to` as tables, as JSON and as a chart."""
+
+import math
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+
+from diamond.dsl.diagnostics.wording import (
+    format_bytes,
+    format_count,
+    format_money,
+    format_seconds,
+    format_si,
+    format_table,
+)
+from diamond.runtime.cli.compare_training import Comparison, Row
+from diamond.runtime.cli.compare_variants import find_compared_axis, label_axis
+from diamond.runtime.cli.output import print_json, print_note
+from diamond.runtime.comparison.curves import Target
+from diamond.runtime.comparison.intervals import CONFIDENCE, Interval
+from diamond.runtime.comparison.measures import TUNING_SEED
+
+
+def print_report(
+    comparison: Comparison, output_format: str, plot_path: Path | None
+) -> None:
+    """Prints a comparison, and saves its chart if there is a path."""
+    if output_format == "json":
+        print_json(_to_json(comparison))
+    else:
+        click.echo("\n".join(_format_text(comparison)))
+    if plot_path:
+        _plot_times(comparison, plot_path)
+
+
+def _to_json(comparison: Comparison) -> dict[str, Any]:
+    def convert(value: Any) -> Any:
+        if isinstance(value, Interval | Target):
+            return value._asdict()
+        if isinstance(value, dict):
+            return {key: convert(item) for key, item in value.items()}
+        return value
+
+    target, schemes = comparison.target, []
+    for row in comparison.rows:
+        trials = [
+            {
+                "seed": trial.seed,
+                "steps": trial.steps,
+                "has_diverged": trial.has_diverged,
+                "closest": trial.find_closest(target),
+                "curve": trial.points,
+            }
+            for trial in row.measures.trials
+        ]
+        scheme = row.candidate.scheme
+        schemes.append(
+            {
+                **row.variant._asdict(),
+                "axis": find_compared_axis(scheme),
+                "device": scheme.device,
+                **convert(row.measures._asdict()),
+                "trials": trials,
+            }
+        )
+    return {
+        "target": convert(target),
+        "confidence": CONFIDENCE,
+        "tuning": [setting for setting in comparison.settings if setting],
+        "journal": comparison.journal and str(comparison.journal),
+        "schemes": schemes,
+    }
+
+
+def _format_text(comparison: Comparison) -> list[str]:
+    rows = comparison.rows
+    num_seeds = len(rows[0].measures.trials)
+    title = f"to {_format_target(comparison.target)}, {format_count(num_seeds, 'seed')}"
+    lines = [title, "", *_format_totals(rows), "", *_format_ratios(rows), ""]
+    for row in rows:
+        lines += _describe_misses(row, comparison.target)
+    if not any(trial.is_reached for row in rows for trial in row.measures.trials):
+        lines.append("no scheme reaches the target: ease it, or raise train.steps")
+    lines += _describe_tuning(comparison)
+    lines.append(
+        f"in brackets: {CONFIDENCE * 100:.0f} % intervals over seeds"
+        if num_seeds > 1
+        else "one seed gives no intervals and no verdict: raise --seeds"
+    )
+    return [*lines, *_describe_estimates(rows)]
+
+
+def _format_totals(rows: list[Row]) -> list[str]:
+    axes = [find_compared_axis(row.candidate.scheme) for row in rows]
+    table = [["", "steps", f"sent over {label_axis(axes)}", "time", "cost"]]
+    for row, axis in zip(rows, axes, strict=True):
+        measures = row.measures
+        sent = measures.sent_bytes[axis] if axis else Interval(0)
+        cells = [
+            _format_interval(measures.steps, _format_number),
+            format_bytes(sent.value) if sent else "?",
+            _format_interval(measures.seconds, format_seconds),
+            format_money(measures.money.value, measures.currency)
+            if measures.money and measures.currency
+            else "",
+        ]
+        if measures.outcome == "diverged":
+            cells = ["diverged", "", "", ""]
+        elif measures.outcome == "not reached":
+            cells = [x if x in ("", "?") else f"> {x}" for x in cells]
+        table.append([row.label, *cells])
+    has_money = any(row.measures.money for row in rows)
+    return format_table([line if has_money else line[:-1] for line in table])
+
+
+def _format_ratios(rows: list[Row]) -> list[str]:
+    table = [["", "statistical efficiency", "hardware", "speed-up", "verdict"]]
+    for row in rows:
+        measures = row.measures
+        table.append(
+            [
+                row.label,
+                _format_interval(measures.statistical_efficiency, "{:.2f}".format),
+                f"{measures.hardware_efficiency:.2g}",
+                _format_interval(measures.speedup, _format_number),
+                "" if row is rows[0] else measures.verdict or "none",
+            ]
+        )
+    return format_table([line if len(rows) > 1 else line[:3] for line in table])
+
+
+def _describe_misses(row: Row, target: Target) -> Iterator[str]:
+    """Says which seeds missed the target, and how close they came."""
+    trials = row.measures.trials
+    missed = [trial for trial in trials if not trial.is_reached]
+    if not missed:
+        if row.measures.statistical_efficiency is None:
+            yield f"{row.label}: its synchronous counterpart misses the target"
+        return
+    num_diverged = sum(trial.has_diverged for trial in missed)
+    counts = {
+        "reached": len(trials) - len(missed),
+        "not reached": len(missed) - num_diverged,
+        "diverged": num_diverged,
+    }
+    parts = [
+        f"{word} with {format_count(n, 'seed')}" for word, n in counts.items() if n
+    ]
+    text = f"{row.label}: {', '.join(parts)}"
+    points = [trial.find_closest(target) for trial in missed]
+    step, value = min(points, key=lambda point: target.measure_distance(point[1]))
+    if math.isfinite(value):
+        text += f"; the closest miss is {target.metric} {value:.4g} at step {step:,}"
+    yield text
+
+
+def _describe_tuning(comparison: Comparison) -> Iterator[str]:
+    if comparison.settings == [()]:
+        yield "tuning: none"
+        return
+    yield (
+        f"tuning: {format_count(len(comparison.settings), 'setting')} for each scheme, "
+        f"with a seed of their own (train.seed + {TUNING_SEED})"
+    )
+    chosen = [["", row.label, " ".join(row.measures.tuned)] for row in comparison.rows]
+    yield from format_table(chosen)
+
+
+def _describe_estimates(rows: list[Row]) -> Iterator[str]:
+    """Says which hardware the times are for."""
+    labels: dict[str, list[str]] = {}
+    for row in rows:
+        scheme = row.candidate.scheme
+        links = [
+            f"{link.axis} = {format_si(link.bandwidth, 'bit/s')}, "
+            f"{format_seconds(link.latency)}"
+            for link in scheme.hardware
+        ]
+        text = "; ".join([f"device = {scheme.device}", *links])
+        labels.setdefault(text, []).append(row.label)
+    for text, names in labels.items():
+        subject = "" if len(labels) == 1 else f" of {', '.join(names)}"
+        yield f"times{subject} are estimated for {text}"
+
+
+def _plot_times(comparison: Comparison, path: Path) -> None:
+    from diamond.runtime.training.plot import plot_bars
+
+    bars, limits = {}, {}
+    for row in comparison.rows:
+        outcome, seconds = row.measures.outcome, row.measures.seconds
+        name = row.label if outcome == "reached" else f"{row.label} ({outcome})"
+        bars[name] = seconds.value if seconds else math.nan
+        if seconds and seconds.low is not None and seconds.high is not None:
+            limits[name] = seconds.low, seconds.high
+    if all(map(math.isnan, bars.values())):
+        print_note(f"{path} is not written, since every scheme diverged")
+        return
+    label = f"estimated time to {_format_target(comparison.target)}"
+    plot_bars(bars, label, "s", path, limits)
+
+
+def _format_target(target: Target) -> str:
+    bound = "at least" if target.rises else "at most"
+    return f"a held-out {target.metric} of {bound} {target.value:g}"
+
+
+def _format_interval(
+    interval: Interval | None, format_value: Callable[[float], str]
+) -> str:
+    if interval is None:
+        return ""
+    text = format_value(interval.value)
+    if interval.low is None or interval.high is None:
+        return text
+    return f"{text} ({format_value(interval.low)} to {format_value(interval.high)})"
+
+
+def _format_number(value: float) -> str:
+    return f"{value:,.0f}" if 100 <= value < 1e9 else f"{value:.3g}"

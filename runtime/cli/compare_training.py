@@ -1,0 +1,183 @@
+"""`diamondc compare --to`: checks all schemes, and then trains them to the target."""
+
+import functools
+import itertools
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary import Link
+from diamond.runtime.cli.compare_variants import (
+    Variant,
+    find_compared_axis,
+    label_axis,
+    label_variants,
+    note_zero_latency,
+)
+from diamond.runtime.cli.output import print_diagnostics, print_error, print_note
+from diamond.runtime.comparison.curves import Target
+from diamond.runtime.comparison.identity import hash_files
+from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.comparison.measures import Entry, Measures, measure_entries
+from diamond.runtime.comparison.trials import Candidate, Trainer, use_precision
+from diamond.runtime.devices import prepare_devices
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.files import find_cache_directory
+from diamond.runtime.planning.calibration import find_machine
+from diamond.runtime.training.session import count_mesh_devices
+
+JOURNAL = Path("runs/compare.jsonl")
+
+
+class Row(NamedTuple):
+    """A scheme's result, with the candidate that tuning chose."""
+
+    variant: Variant
+    label: str
+    candidate: Candidate
+    measures: Measures
+
+
+class Comparison(NamedTuple):
+    """All that is reported.
+
+    Attributes:
+        target: The quality to which all were trained.
+        settings: What tuning tried for each scheme. Without tuning, one empty setting.
+        journal: The file that keeps the trials, or None if none could be written.
+        rows: In the order of the command line.
+    """
+
+    target: Target
+    settings: list[tuple[str, ...]]
+    journal: Path | None
+    rows: list[Row]
+
+
+def compare_training(
+    variants: Sequence[Variant],
+    overrides: tuple[str, ...],
+    link: Link | None,
+    *,
+    target: Target,
+    num_seeds: int,
+    grid: list[list[str]],
+    journal_path: Path | None,
+    plugin_files: Sequence[str],
+) -> Comparison | None:
+    """Returns the comparison, or None once the errors of a scheme are printed."""
+    settings = list(dict.fromkeys(itertools.product(*grid)))
+    # The second file serves if the working directory is read-only.
+    default_paths = [JOURNAL, find_cache_directory() / JOURNAL.name]
+    journal = Journal([journal_path] if journal_path else default_paths, print_note)
+    note_once = functools.cache(print_note)  # Data is opened for every candidate.
+    trainer = Trainer(target, journal, note_once, _hash_plugins(plugin_files))
+    labels = _number_repeats(label_variants(variants))
+    entries = []
+    try:
+        loaded = [
+            {setting: variant.load(overrides, link, setting) for setting in settings}
+            for variant in variants
+        ]
+        # XLA fixes the number of devices when it starts. Smaller meshes take the first.
+        sizes = [count_mesh_devices(s) for each in loaded for s, _ in each.values()]
+        prepare_devices(max(sizes), precision="bf16")  # which sets no global flag
+        for variant, label, schemes in zip(variants, labels, loaded, strict=True):
+            entry = Entry({}, {})
+            for setting, (scheme, source_map) in schemes.items():
+                scheme = replace(scheme, device=scheme.device or "measured")
+                name, root = " ".join((label, *setting)), Path(variant.file).parent
+                with source_map.locate_errors():
+                    entry.candidates[setting] = trainer.inspect(name, scheme, root)
+            entries.append(entry)
+    except SchemeError as error:
+        print_diagnostics(error.diagnostics, error.source)
+        return None
+    except InvalidSchemeError as error:
+        print_error(f"{variant}: {error}")
+        return None
+
+    if any(s.device is None for each in loaded for s, _ in each.values()):
+        print_note(
+            "without a `device` in `hardware`, times are for `device = measured`"
+        )
+    for entry in entries:
+        for setting, candidate in entry.candidates.items():
+            with use_precision(candidate.scheme):
+                machine = find_machine(candidate.scheme, trainer.note)
+            assert machine is not None
+            entry.machines[setting] = machine
+    _warn_of_doubts([c for entry in entries for c in entry.candidates.values()])
+    if path := journal.prepare():
+        print_note(f"finished trials are kept in {path}: repeat the command to go on")
+    rows = [
+        Row(variant, label, entry.candidates[measures.tuned], measures)
+        for variant, label, entry, measures in zip(
+            variants,
+            labels,
+            entries,
+            measure_entries(entries, trainer, num_seeds),
+            strict=True,
+        )
+    ]
+    return Comparison(target, settings, path, rows)
+
+
+def _number_repeats(labels: Sequence[str]) -> list[str]:
+    """Tells apart the labels of a file that is given twice."""
+    counts = [labels[: i + 1].count(label) for i, label in enumerate(labels)]
+    return [x if n == 1 else f"{x} ({n})" for x, n in zip(labels, counts, strict=True)]
+
+
+def _hash_plugins(files: Sequence[str]) -> str:
+    """Returns a digest of plugins, and of the modules beside them that they import."""
+    folders = {Path(file).resolve().parent for file in files}
+    paths = set()
+    for name, module in list(sys.modules.items()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        package = name.partition(".")[0]
+        if file and package not in ("diamond", "__main__") and folders:
+            path = Path(file).resolve()
+            if any(
+                path == folder / f"{package}.py"
+                or path.is_relative_to(folder / package)
+                for folder in folders
+            ):
+                paths.add(path)
+    return hash_files(sorted(paths))
+
+
+def _warn_of_doubts(candidates: Sequence[Candidate]) -> None:
+    """Warns of what makes the figures of the schemes hard to compare."""
+    first = candidates[0]
+    for other in candidates:
+        if other.held_out != first.held_out:
+            subject = "held-out data"
+        elif other.scheme.train.loss != first.scheme.train.loss:
+            subject = "losses"
+        else:
+            continue
+        print_note(
+            f"warning: {first.label} and {other.label} have different {subject}, so "
+            "the target may not be the same quality for both"
+        )
+        break
+    unlinked, instant = {}, []
+    for candidate in candidates:
+        plan, compared = candidate.plan, find_compared_axis(candidate.scheme)
+        for axis in plan.axes:
+            if axis.size > 1 and not axis.bandwidth:
+                unlinked[axis.name] = None
+            elif axis.name == compared and axis.latency == 0:
+                instant.append(axis.name)
+    if unlinked:
+        print_note(
+            f"warning: messages over {join_words(unlinked, 'and')} take no time here: "
+            "give a `link` in `hardware`, or --link for the outermost replicas"
+        )
+    if instant:
+        note_zero_latency(label_axis(instant))

@@ -1,0 +1,231 @@
+"""The standard measures of a scheme: what it takes to reach one held-out quality.
+
+Steps are trained. Bytes follow from the plan, and times and money from the cost model.
+docs/measures.md has the definitions.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Literal, NamedTuple
+
+from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.money import estimate_money
+from diamond.compiler.cost.step_time import estimate_step_time
+from diamond.compiler.plan import Plan
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.load import verify_scheme
+from diamond.runtime.comparison.curves import Target
+from diamond.runtime.comparison.intervals import (
+    Interval,
+    Verdict,
+    estimate_mean,
+    estimate_ratio,
+    estimate_speedup,
+    judge_speedup,
+)
+from diamond.runtime.comparison.trials import (
+    Candidate,
+    Trainer,
+    Trial,
+    make_synchronous,
+)
+from diamond.runtime.failures import InvalidSchemeError
+
+# Tuning uses `train.seed` plus this, which no measurement does: the seed that chose a
+# winner has been lucky for it.
+TUNING_SEED = 1000
+
+Outcome = Literal["reached", "not reached", "diverged"]
+
+
+class Entry(NamedTuple):
+    """A scheme to compare.
+
+    Attributes:
+        candidates: One for each setting of what is tuned, by its overrides.
+        machines: What computes the steps of each.
+    """
+
+    candidates: dict[tuple[str, ...], Candidate]
+    machines: dict[tuple[str, ...], Machine]
+
+
+class Measures(NamedTuple):
+    """What a scheme takes to the target. Field names are the JSON keys.
+
+    Unless all seeds reach the target, the totals are lower bounds without limits. If
+    one diverges, they are None.
+
+    Attributes:
+        tuned: The overrides that tuning chose.
+        outcome: The worst among the seeds.
+        trials: One for each seed.
+        steps: Training steps.
+        sent_bytes: Of a device, by axis. None where XLA's partitioner decides.
+        seconds: Estimated time.
+        money: Estimated cost of all devices, or None without a price.
+        currency: That of `money`.
+        step_seconds: Estimated time of a step.
+        statistical_efficiency: Steps of the synchronous counterpart over `steps`, or
+            None unless both reach the target with all seeds.
+        hardware_efficiency: Share of a step's time that is compute.
+        speedup: Time of the first scheme over this one's, if both reach the target.
+        verdict: Against the first scheme, or None if the trials allow none.
+    """
+
+    tuned: tuple[str, ...]
+    outcome: Outcome
+    trials: list[Trial]
+    steps: Interval | None
+    sent_bytes: dict[str, Interval | None]
+    seconds: Interval | None
+    money: Interval | None
+    currency: str | None
+    step_seconds: float
+    statistical_efficiency: Interval | None
+    hardware_efficiency: float
+    speedup: Interval | None = None
+    verdict: Verdict | None = None
+
+
+def measure_entries(
+    entries: Sequence[Entry], trainer: Trainer, num_seeds: int
+) -> list[Measures]:
+    """Tunes and trains each entry, and judges it against the first."""
+    rows, times = zip(*(_measure(e, trainer, num_seeds) for e in entries), strict=True)
+    first, judged = rows[0], [rows[0]]
+    for row, seconds in zip(rows[1:], times[1:], strict=True):
+        speedup = estimate_speedup(times[0], seconds, len(rows) - 1)
+        verdict = judge_speedup(speedup)
+        # A lower bound on a time can show that it is the longer one, and nothing else.
+        match first.outcome, row.outcome, verdict:
+            case "reached", "reached", _:
+                row = row._replace(speedup=speedup, verdict=verdict)
+            case ("reached", "not reached", "slower") | (
+                "not reached",
+                "reached",
+                "faster",
+            ):
+                row = row._replace(verdict=verdict)
+        judged.append(row)
+    return judged
+
+
+def _measure(
+    entry: Entry, trainer: Trainer, num_seeds: int
+) -> tuple[Measures, list[float]]:
+    """Returns an entry's measures, and the least time of each seed."""
+
+    def count_seconds(setting: tuple[str, ...], steps: float) -> float:
+        plan = _cut_plan(entry.candidates[setting].plan, steps)
+        return steps * estimate_step_time(plan, entry.machines[setting]).seconds
+
+    tuned = _tune(entry.candidates, trainer, count_seconds)
+    candidate = entry.candidates[tuned]
+    first_seed, price = candidate.scheme.train.seed, candidate.scheme.price
+    trials = [trainer.run(candidate, first_seed + i) for i in range(num_seeds)]
+    outcome: Outcome = "reached" if all(t.is_reached for t in trials) else "not reached"
+    if any(trial.has_diverged for trial in trials):
+        outcome = "diverged"
+
+    def summarize(values: Sequence[float]) -> Interval | None:
+        if outcome == "diverged":
+            return None
+        mean = estimate_mean(values)
+        return mean if outcome == "reached" else Interval(mean.value)
+
+    plan, steps = candidate.plan, [trial.least_steps for trial in trials]
+    seconds = [count_seconds(tuned, count) for count in steps]
+    rates = [_cut_plan(plan, count).wire_bytes() for count in steps]
+    unknown_axes = {axis for t in plan.traffic if t.by_partitioner for axis in t.axes}
+    sent_bytes = {
+        axis: None
+        if axis in unknown_axes
+        else summarize([n * rate[axis] for n, rate in zip(steps, rates, strict=True)])
+        for axis in plan.axis_sizes
+    }
+    money = None
+    if price is not None:
+        money = summarize([estimate_money(s, plan.num_devices, price) for s in seconds])
+    mean_plan = _cut_plan(plan, estimate_mean(steps).value)
+    step_time = estimate_step_time(mean_plan, entry.machines[tuned])
+    measures = Measures(
+        tuned,
+        outcome,
+        trials,
+        steps=summarize(steps),
+        sent_bytes=sent_bytes,
+        seconds=summarize(seconds),
+        money=money,
+        currency=price.currency if price else None,
+        step_seconds=step_time.seconds,
+        statistical_efficiency=(
+            _measure_efficiency(entry, trainer, trials)
+            if outcome == "reached"
+            else None
+        ),
+        hardware_efficiency=step_time.compute / step_time.seconds,
+    )
+    return measures, seconds
+
+
+def _tune(
+    candidates: dict[tuple[str, ...], Candidate],
+    trainer: Trainer,
+    count_cost: Callable[[tuple[str, ...], float], float],
+) -> tuple[str, ...]:
+    """Returns the cheapest setting that reaches the target, or else the closest."""
+    if len(candidates) == 1:
+        return next(iter(candidates))
+
+    def rank(setting: tuple[str, ...]) -> tuple[float, bool, float]:
+        candidate = candidates[setting]
+        trial = trainer.run(candidate, candidate.scheme.train.seed + TUNING_SEED)
+        cost = count_cost(setting, trial.steps) if trial.is_reached else math.inf
+        return cost, trial.has_diverged, _measure_shortfall(trial, trainer.target)
+
+    return min(candidates, key=rank)
+
+
+def _measure_shortfall(trial: Trial, target: Target) -> float:
+    return target.measure_distance(trial.find_closest(target)[1])
+
+
+def _measure_efficiency(
+    entry: Entry, trainer: Trainer, trials: Sequence[Trial]
+) -> Interval | None:
+    """Trains the synchronous counterpart, which is tuned too, with the same seeds."""
+    counterparts = {}
+    for setting, candidate in entry.candidates.items():
+        scheme = make_synchronous(candidate.scheme)
+        if any(scheme == other.scheme for other in counterparts.values()):
+            continue  # Only the exchange is tuned.
+        label = f"synchronous counterpart of {candidate.label}"
+        try:
+            verify_scheme(scheme)
+            counterparts[setting] = (
+                candidate._replace(label=label)
+                if scheme == candidate.scheme
+                else trainer.inspect(label, scheme, candidate.root)
+            )
+        except (SchemeError, InvalidSchemeError) as error:
+            trainer.note(f"warning: the {label} cannot be trained: {error}")
+            return None
+    best = counterparts[_tune(counterparts, trainer, lambda _, steps: steps)]
+    steps = []
+    for trial in trials:
+        steps.append(trainer.run(best, trial.seed).steps)
+        if not math.isfinite(steps[-1]):
+            return None
+    return estimate_ratio(steps, [trial.steps for trial in trials])
+
+
+def _cut_plan(plan: Plan, steps: float) -> Plan:
+    """Returns a plan whose means per step are those of a run that ends after `steps`.
+
+    Without a schedule the means are left alone: a period that the target interrupts
+    counts by its share, since the evaluated model is the replicas' average.
+    """
+    has_phases = any(agreement.start > 0 for agreement in plan.agreements)
+    return replace(plan, steps=math.ceil(steps)) if has_phases else plan

@@ -1,0 +1,217 @@
+"""Runs the trials of a comparison, or reads them from the journal.
+
+A *candidate* is a scheme with one setting of whatever is tuned. A *trial* trains a
+candidate with one seed, until the target or `train.steps`.
+"""
+
+import contextlib
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import NamedTuple
+
+import jax
+
+from diamond.compiler.compat import use_fp32_products
+from diamond.compiler.plan import Plan
+from diamond.compiler.program.estimates import add_work
+from diamond.dsl.vocabulary import AllReduce, NoCompression, Replicas, Scheme, Zero
+from diamond.dsl.vocabulary.phases import list_phases
+from diamond.runtime.comparison.curves import (
+    SPACING,
+    Point,
+    Target,
+    check_measurable,
+    count_steps_to,
+    iter_curve,
+)
+from diamond.runtime.comparison.identity import hash_held_out, hash_training
+from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.training.session import Session, open_session
+
+PROGRESS_SECONDS = 10
+
+
+class Candidate(NamedTuple):
+    """A scheme that is known to be trainable. It holds neither data nor a program.
+
+    Attributes:
+        label: Its name in messages.
+        scheme: With epochs converted to steps.
+        root: Directory against which its paths are resolved.
+        plan: With the work that a step time needs.
+        digest: See `hash_training`.
+        held_out: A digest of the held-out examples.
+    """
+
+    label: str
+    scheme: Scheme
+    root: Path
+    plan: Plan
+    digest: str
+    held_out: str
+
+
+class Trial(NamedTuple):
+    """A finished training.
+
+    Attributes:
+        seed: Its `train.seed`.
+        steps: Steps to the target, or infinity if it was not reached.
+        points: Its curve.
+    """
+
+    seed: int
+    steps: float
+    points: list[Point]
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether it reached the target."""
+        return math.isfinite(self.steps)
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether it ended at a value that is not finite."""
+        return not math.isfinite(self.points[-1][1])
+
+    @property
+    def least_steps(self) -> float:
+        """The steps to the target, or else all that were trained: a lower bound."""
+        return min(self.steps, self.points[-1][0])
+
+    def find_closest(self, target: Target) -> Point:
+        """Returns the point that is nearest to the target, or beyond it."""
+        return min(self.points, key=lambda point: target.measure_distance(point[1]))
+
+
+@dataclass
+class Trainer:
+    """Trains candidates to one target. The largest mesh's devices must be prepared.
+
+    Attributes:
+        target: The quality to reach.
+        journal: Has the finished trials.
+        note: Receives the progress.
+        code: A digest of the user's Python files.
+    """
+
+    target: Target
+    journal: Journal
+    note: LogFn = no_log
+    code: str = ""
+    # Only the latest is kept, since a session holds its data and its program.
+    _latest: tuple[str, Session] | None = field(default=None, init=False)
+    _trials: dict[tuple[str, int], Trial] = field(default_factory=dict, init=False)
+
+    def inspect(self, label: str, scheme: Scheme, root: Path) -> Candidate:
+        """Opens and plans a scheme, which finds most reasons why it cannot train.
+
+        Raises:
+            Failure: As for `open_session` and `check_measurable`.
+        """
+        with use_precision(scheme):
+            session = open_session(scheme, root, note=self.note)
+            check_measurable(session, self.target)
+            shapes = session.data.example_shapes()
+            is_here = scheme.device in (None, "measured")
+            is_on_cpu = is_here and jax.default_backend() == "cpu"
+            plan = add_work(session.plan, session.task, shapes, is_on_cpu=is_on_cpu)
+            digest = hash_training(session, root, self.code)
+            held_out = hash_held_out(session)
+        return Candidate(label, session.scheme, root, plan, digest, held_out)
+
+    def run(self, candidate: Candidate, seed: int) -> Trial:
+        """Returns a trial from the journal, or trains it and keeps it there."""
+        if (candidate.digest, seed) in self._trials:
+            return self._trials[candidate.digest, seed]
+        # The target belongs to the key because it decides which steps are evaluated.
+        key = ("curve", candidate.digest, seed, *self.target, *SPACING)
+        name = f"{candidate.label}, seed {seed}"
+        points = _read_points(self.journal.get(key))
+        source = " (from the journal)" if points else ""
+        if not points:
+            points = self._train(candidate, seed, name)
+            self.journal.put(key, points)
+        trial = Trial(seed, count_steps_to(self.target, points), points)
+        if trial.is_reached:
+            outcome = f"reached at step {math.ceil(trial.steps):,}"
+        else:
+            verb = "diverged" if trial.has_diverged else "not reached"
+            outcome = f"{verb} by step {trial.least_steps:,}"
+        self.note(f"{name}: {outcome}{source}")
+        self._trials[candidate.digest, seed] = trial
+        return trial
+
+    def _train(self, candidate: Candidate, seed: int, name: str) -> list[Point]:
+        scheme, root = candidate.scheme, candidate.root
+        points, noted = [], time.monotonic()
+        with use_precision(scheme):
+            if self._latest is None or self._latest[0] != candidate.digest:
+                self._latest = None
+                self._latest = candidate.digest, open_session(scheme, root)
+            for step, value in iter_curve(self._latest[1], seed, root, self.target):
+                points.append((step, value))
+                if time.monotonic() - noted > PROGRESS_SECONDS:
+                    self.note(
+                        f"{name}: step {step:,}: {self.target.metric} {value:.4g}"
+                    )
+                    noted = time.monotonic()
+        return points
+
+
+def _read_points(value: object) -> list[Point]:
+    """Returns a curve of the journal, which is empty if it is missing or damaged."""
+    if isinstance(value, list):
+        with contextlib.suppress(TypeError, ValueError, OverflowError):
+            points = [(int(step), float(x)) for step, x in value]
+            return points if all(step > 0 for step, _ in points) else []
+    return []
+
+
+@contextlib.contextmanager
+def use_precision(scheme: Scheme) -> Iterator[None]:
+    """Sets JAX's global flags as a run of the scheme would, and then restores them."""
+    names = ("jax_enable_x64", "jax_default_matmul_precision")
+    before = {name: jax.config.values[name] for name in names}
+    try:
+        if scheme.train.precision == "fp64":
+            jax.config.update("jax_enable_x64", True)
+        use_fp32_products(jax.default_backend(), scheme.train.precision)
+        yield
+    finally:
+        for name, value in before.items():
+            jax.config.update(name, value)
+
+
+def make_synchronous(scheme: Scheme) -> Scheme:
+    """Returns the counterpart that averages exact gradients at every step.
+
+    Mesh, batch and optimizer stay, and so do the weights of the sites, which are part
+    of the objective.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Local
+        >>> scheme = Scheme(
+        ...     "a", replicas=[Replicas("site", consistency=Local(every=9))]
+        ... )
+        >>> make_synchronous(scheme).replicas == (Replicas("site"),)
+        True
+    """
+    replicas = []
+    for block in scheme.replicas:
+        topology = list_phases(block.centralization)[-1].value
+        weights = getattr(topology, "weights", "equal")
+        replicas.append(Replicas(block.axis, AllReduce(weights=weights)))
+    parallelism = [
+        replace(each, strategy=replace(each.strategy, compression=NoCompression()))
+        if isinstance(each.strategy, Zero)
+        else each
+        for each in scheme.parallelism
+    ]
+    return replace(
+        scheme, replicas=tuple(replicas), parallelism=tuple(parallelism), policy=None
+    )

@@ -1,0 +1,174 @@
+"""`compare --to`: what it reports and refuses, and that it goes on after a kill."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from diamond.runtime.comparison import trials
+
+TEXT = """\
+model mlp { width = 8; layers = 1 }
+data digits { batch = 32 }
+train { optimizer = adam(lr = 0.03); steps = 40 }
+hardware { device = a100; price = 2 USD/h }
+mesh { site = 2 }
+replicas over site { }
+"""
+LINK = ("--link", "1 Mbit/s, 20 ms")
+LOCAL = "replicas.site.consistency=local(every=4)"
+COMMAND = (sys.executable, "-m", "diamond.runtime.cli", "compare")
+
+
+@pytest.fixture(autouse=True)
+def file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    Path("a.diamond").write_text(TEXT)
+    return Path("a.diamond")
+
+
+@pytest.fixture
+def curve(monkeypatch):
+    """Replaces training by the points in the returned list."""
+    points = [(1, 2.0), (10, 1.0)]
+    monkeypatch.setattr(trials, "iter_curve", lambda *arguments: iter(points))
+    return points
+
+
+def test_schemes_are_trained_once_and_priced_for_any_link(call, file):
+    arguments = ("compare", file, "--try", LOCAL, "--to", "accuracy=0.6")
+    code, out, err = call(*arguments, *LINK, "--format", "json")
+    report = json.loads(out)
+    dense, local = report["schemes"]
+    assert code == 0
+    assert report["target"] == {"value": 0.6, "metric": "accuracy", "rises": True}
+    assert [trial["seed"] for trial in local["trials"]] == [0, 1, 2]
+    for trial in local["trials"]:
+        (before, low), (after, high) = trial["curve"][-2:]
+        assert low < 0.6 <= high
+        assert before < trial["steps"] <= after
+    ratio = dense["steps"]["value"] / local["steps"]["value"]
+    assert local["statistical_efficiency"]["value"] == pytest.approx(ratio)
+    assert (local["verdict"], local["currency"]) == ("faster", "USD")
+    assert (err.count("reached at"), err.count("from the journal")) == (6, 0)
+
+    file.rename("b.diamond")
+    _, out, err = call(
+        "compare", "b.diamond", *arguments[2:], "--link", "9 Gbit/s, 1 us"
+    )
+    assert err.count("from the journal") == 6
+    assert "times are estimated for device = a100; site = 9 Gbit/s" in out
+
+
+def test_an_edited_file_or_plugin_is_trained_anew(call, file, curve, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    Path("own_plugin.py").write_text("import own_part")
+    Path("own_part.py").write_text("A = 1")
+
+    def is_kept():
+        options = ("--to", "loss=1", "--seeds", 1, "--plugin", "own_plugin.py")
+        return "from the journal" in call("compare", file, *options)[2]
+
+    assert not is_kept()
+    file.write_text(f"# A comment.\n{TEXT}")
+    assert is_kept()
+    file.write_text(TEXT.replace("0.03", "0.02"))
+    assert not is_kept()
+    Path("own_part.py").write_text("A = 2")
+    assert not is_kept()
+
+
+def test_a_missed_target_is_a_result(call, file, curve):
+    curve += [(40, 1.25)]
+    code, out, _ = call("compare", file, file, "--to", "loss=0.5", *LINK)
+    assert code == 0
+    assert "a.diamond (2)  > 40" in out
+    assert "not reached with 3 seeds; the closest miss is loss 1 at step 10" in out
+    assert "no scheme reaches the target" in out
+
+
+def test_divergence_is_a_result(call, file, curve):
+    curve += [(12, float("nan"))]
+    code, out, _ = call("compare", file, "--to", "loss=0.5", "--seeds", 1)
+    assert code == 0
+    assert "diverged with 1 seed; the closest miss is loss 1 at step 10" in out
+    assert "one seed gives no intervals and no verdict" in out
+
+
+def test_the_budget_of_tuning_is_printed(call, file, curve):
+    grid = ("--tune", "train.optimizer.lr=0.1,0.2", "--tune", "train.clip=1")
+    _, out, err = call("compare", file, "--to", "loss<=1", "--seeds", 1, *grid)
+    assert "tuning: 2 settings for each scheme" in out
+    assert "a.diamond  train.optimizer.lr=0.1 train.clip=1" in out
+    assert err.count("seed 1000") == 2
+
+
+def test_doubts_are_named(call, file, curve):
+    tries = ("--try", "data.held_out=0.3", "--seeds", 1)
+    _, _, err = call("compare", file, "--to", "loss=1", *tries)
+    assert "have different held-out data" in err
+    assert "messages over `site` take no time here" in err
+    assert "warning" not in call("compare", file, file, "--to", "loss=1", *LINK)[2]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "exit_code", "message"),
+    [
+        (("--to", "1.8"), 2, "METRIC=NUMBER"),
+        (("--to", "loss=nan"), 2, "METRIC=NUMBER"),
+        (("--to", "accuracy=95"), 2, "write 0.95"),
+        (("--seeds", "3"), 2, "--seeds needs a target"),
+        (("--to", "los=1"), 1, "a.diamond: evaluations report `loss` and `accuracy`"),
+        (("--to", "loss=1", "--tune", "train.optimizer.lr=1,x"), 1, "`x`"),
+        (("--to", "loss=1", "--journal", "a.diamond"), 2, "is not a journal"),
+    ],
+)
+def test_bad_input_is_refused_before_training(
+    call, file, arguments, exit_code, message
+):
+    code, out, err = call("compare", file, *arguments)
+    assert (code, out) == (exit_code, "")
+    assert message in err
+    assert [path.name for path in Path().iterdir()] == ["a.diamond"]
+    assert file.read_text() == TEXT
+
+
+def test_without_a_target_a_device_gives_the_time_of_a_step(call, file):
+    _, out, _ = call("compare", file, *LINK, "--format", "json")
+    (row,) = json.loads(out)
+    assert row["wire_seconds"] < row["step_seconds"] < 1.5 * row["wire_seconds"]
+    assert "a step, estimated" in call("compare", file)[1]
+
+
+@pytest.mark.slow
+def test_a_chart_of_the_times_can_be_drawn_again(call, file, curve):
+    for target in ("loss=1", "loss=0.5"):
+        assert call("compare", file, "--to", target, "--plot", "times.svg")[0] == 0
+    assert "a.diamond (not reached)" in Path("times.svg").read_text()
+
+
+@pytest.mark.slow
+def test_a_killed_command_goes_on_with_other_meshes_and_precisions(file, monkeypatch):
+    monkeypatch.setenv("XLA_FLAGS", "--xla_backend_optimization_level=0")
+    other = TEXT.replace("site = 2", "site = 4").replace("40", "40; precision = fp64")
+    Path("b.diamond").write_text(other)
+    command = [*COMMAND, file, "b.diamond", "--to", "loss=1.5", "--format", "json"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        assert any("seed 1: reached" in line for line in process.stderr)
+        process.kill()
+    assert process.returncode == -9
+    again = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert 2 <= again.stderr.count("from the journal") < 6
+    assert len(Path("runs/compare.jsonl").read_text().splitlines()) == 1 + 6
+    command += ["--journal", "fresh.jsonl"]
+    # In the other order, fp64 comes first and must leave fp32 as it was.
+    command[4:6] = "b.diamond", file
+    fresh = subprocess.run(command, capture_output=True, text=True, check=True)
+    resumed, unbroken = (
+        {row["file"]: row["trials"] for row in json.loads(run.stdout)["schemes"]}
+        for run in (again, fresh)
+    )
+    assert resumed == unbroken
