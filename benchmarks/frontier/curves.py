@@ -22,8 +22,10 @@ import jax
 import diamond
 from benchmarks.frontier.contest import open_contest
 from benchmarks.frontier.torch_recipe import METHODS
-from benchmarks.frontier.tuning import Judge, follow
+from diamond.runtime.comparison.curves import Judge, Spacing, Target, follow
 from diamond.runtime.devices import keep_memory
+
+SPACING = Spacing(first=20, usual=12, least=4, most=50, is_relative=False)
 
 
 def train_with_diamond(overrides: Sequence[str]) -> Iterator[Judge]:
@@ -53,7 +55,7 @@ def main() -> None:
         from benchmarks.frontier.torch_curves import train_with_torch
 
         judges = train_with_torch(arguments.set, arguments.method)
-    for point in follow(judges, arguments.to):
+    for point in follow(judges, Target(arguments.to), SPACING):
         print(json.dumps(point), flush=True)
 
 

@@ -10,7 +10,7 @@ import json
 import math
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 
 from benchmarks.frontier.contenders import (
     RATES,
@@ -21,11 +21,6 @@ from benchmarks.frontier.contenders import (
     make_first_trial,
 )
 from benchmarks.frontier.results import Outcome, Points, Results
-
-# Returns the held-out loss after a step. It is valid until the next step.
-Judge = Callable[[], float]
-# In steps: the first two evaluations, and the range of the gaps between later ones.
-FIRST_STEP, FIRST_GAP, MIN_GAP, MAX_GAP = 20, 12, 4, 50
 
 
 def iter_tuning(contender: Contender, batch: int, results: Results) -> Iterator[Trial]:
@@ -95,26 +90,3 @@ def run_trial(trial: Trial, core: int) -> Points:
     command += [f"--set={override}" for override in trial.overrides]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout
     return [(step, loss) for step, loss in map(json.loads, output.splitlines())]
-
-
-def follow(judges: Iterable[Judge], target: float) -> Iterator[tuple[int, float]]:
-    """Yields steps and losses until one reaches the target, or is not finite.
-
-    An evaluation costs several steps, so they are close together only near the target.
-    """
-    due, before = FIRST_STEP, None
-    step, judge = 0, None
-    for step, judge in enumerate(judges, 1):
-        if step < due:
-            continue
-        loss = judge()
-        yield step, loss
-        if loss <= target or not math.isfinite(loss):
-            return
-        gap = FIRST_GAP
-        if before is not None and loss < before[1]:
-            # Curves flatten, so a straight line arrives before the curve does.
-            gap = round((loss - target) * (step - before[0]) / (before[1] - loss))
-        due, before = step + min(max(gap, MIN_GAP), MAX_GAP), (step, loss)
-    if judge is not None and (before is None or before[0] < step):
-        yield step, judge()

@@ -12,6 +12,7 @@ from benchmarks.frontier.contenders import (
     make_first_trial,
 )
 from benchmarks.frontier.contest import scheme_of
+from benchmarks.frontier.curves import SPACING
 from benchmarks.frontier.report import (
     Time,
     compute_lead,
@@ -19,8 +20,9 @@ from benchmarks.frontier.report import (
     compute_time,
     format_tables,
 )
-from benchmarks.frontier.results import Results, count_steps_to
-from benchmarks.frontier.tuning import follow, iter_repeats, iter_tuning
+from benchmarks.frontier.results import Results
+from benchmarks.frontier.tuning import iter_repeats, iter_tuning
+from diamond.runtime.comparison.curves import Target, count_steps_to, follow
 
 BATCH = BATCHES[0]
 DDP, TORCHFT, SPARSELOCO, DIAMOND = (
@@ -108,14 +110,14 @@ def test_a_loss_that_is_not_reached():
 
 def test_evaluations_are_few_and_close_in_on_the_target():
     judges = (lambda step=step: 1 + 20 / step**0.5 for step in range(1, 2000))
-    points = list(follow(judges, 2.0))
+    points = list(follow(judges, Target(2.0), SPACING))
     assert count_steps_to(2.0, points) == pytest.approx(400, abs=0.1)
     assert len(points) < 20 and points[-1][0] < 405
 
 
 @pytest.mark.parametrize(("loss", "last"), [(3.0, 90), (math.nan, 20)])
 def test_a_run_is_judged_at_its_end_unless_it_diverges(loss, last):
-    assert list(follow([lambda: loss] * 90, 2.0))[-1][0] == last
+    assert list(follow([lambda: loss] * 90, Target(2.0), SPACING))[-1][0] == last
 
 
 def test_a_trial_that_diverged_does_not_win(results):
