@@ -158,7 +158,7 @@ def _iter_judges(
 
     def judge(state: State) -> float:
         metrics = program.evaluate(state, held_out)
-        # A model of NaNs still has an accuracy.
+        # Other metrics can stay finite when the loss has overflowed.
         return float(metrics[metric]) if math.isfinite(metrics["loss"]) else math.nan
 
     state = program.init(jax.random.key(seed))

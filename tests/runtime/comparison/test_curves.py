@@ -5,10 +5,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import jax
+import numpy as np
 import pytest
 
 import diamond
 from diamond.compiler.plan.plan import list_step_variants
+from diamond.compiler.program.program import Program
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.tables import FAMILIES
 from diamond.runtime.comparison.curves import (
@@ -57,17 +60,19 @@ def test_a_curve_has_the_values_of_a_run_with_that_seed(
     assert first[6] != other[6]
 
 
+ARGUMENTS = {"local": "(every = 2)", "quorum": "(members = 1)"}
 SEED_CASES = [
-    *(f"compression = {row.name}" for row in FAMILIES["compression"]),
-    *(f"consistency = {row.name}" for row in FAMILIES["consistency"]),
-    *(f"centralization = {row.name}" for row in FAMILIES["centralization"]),
-    *(f"redundancy = {row.name}" for row in FAMILIES["redundancy"]),
+    f"{family} = {row.name}{ARGUMENTS.get(row.name, '')}"
+    for family in ("compression", "consistency", "centralization", "redundancy")
+    for row in FAMILIES[family]
 ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", SEED_CASES)
 def test_only_a_program_that_ignores_the_seed_is_shared(replicas):
+    if replicas.startswith("redundancy = quorum"):
+        replicas += "; consistency = local(every = 2)"
     scheme = load(replicas)
     if has_seeded_exchanges(scheme):
         return
@@ -76,8 +81,10 @@ def test_only_a_program_that_ignores_the_seed_is_shared(replicas):
     def trace(seed):
         train = replace(scheme.train, seed=seed)
         program = replace(session, scheme=replace(scheme, train=train)).program
-        steps = list_step_variants(program.plan)
-        return [program.executables.trace_step(due).lower().as_text() for due in steps]
+        executables, steps = program.executables, list_step_variants(program.plan)
+        texts = [executables.trace_step(due).lower().as_text() for due in steps]
+        state = jax.tree.leaves(program.init(jax.random.key(0)))
+        return hash((*texts, *(np.asarray(leaf).tobytes() for leaf in state)))
 
     assert trace(0) == trace(1)
 
@@ -87,11 +94,12 @@ def test_a_codec_with_noise_is_found_in_a_schedule():
     assert not has_seeded_exchanges(load("compression = none for 2, then int8"))
 
 
-def test_a_diverged_model_has_no_accuracy():
-    session = open_session(load(train="steps = 9; optimizer = sgd(lr = 1e30)"), Path())
-    *_, (step, value) = iter_curve(session, 0, Path(), Target(2, "accuracy", True))
+def test_a_model_whose_loss_is_not_finite_reaches_nothing(monkeypatch):
+    metrics = {"loss": math.inf, "accuracy": 0.9}
+    monkeypatch.setattr(Program, "evaluate", lambda *arguments: metrics)
+    session = open_session(load(), Path())
+    ((_, value),) = iter_curve(session, 0, Path(), Target(0.5, "accuracy", True))
     assert math.isnan(value)
-    assert step < 9
 
 
 @pytest.mark.parametrize(
