@@ -166,17 +166,18 @@ def _warn_of_doubts(candidates: Sequence[Candidate]) -> None:
             "the target may not be the same quality for both"
         )
         break
-    unlinked, instant = {}, []
+    unlinked, instant = [], []
     for candidate in candidates:
         plan, compared = candidate.plan, find_compared_axis(candidate.scheme)
         for axis in plan.axes:
             if axis.size > 1 and not axis.bandwidth:
-                unlinked[axis.name] = None
+                unlinked.append(axis.name)
             elif axis.name == compared and axis.latency == 0:
                 instant.append(axis.name)
     if unlinked:
+        names = join_words(dict.fromkeys(unlinked), "and")
         print_note(
-            f"warning: messages over {join_words(unlinked, 'and')} take no time here: "
+            f"warning: messages over {names} take no time here: "
             "give a `link` in `hardware`, or --link for the outermost replicas"
         )
     if instant:

@@ -196,7 +196,7 @@ def _measure_efficiency(
     entry: Entry, trainer: Trainer, trials: Sequence[Trial]
 ) -> Interval | None:
     """Trains the synchronous counterpart, which is tuned too, with the same seeds."""
-    counterparts = {}
+    counterparts: dict[tuple[str, ...], Candidate] = {}
     for setting, candidate in entry.candidates.items():
         scheme = make_synchronous(candidate.scheme)
         if any(scheme == other.scheme for other in counterparts.values()):

@@ -81,6 +81,13 @@ def test_an_edited_file_or_plugin_is_trained_anew(call, file, curve, monkeypatch
     assert not is_kept()
 
 
+def test_trials_go_to_the_cache_if_the_folder_cannot_be_written(call, file, curve):
+    Path("runs").touch()  # Permissions would not stop root.
+    arguments = ("compare", file, "--to", "loss=1", "--seeds", 1)
+    assert "cache/diamondc/compare.jsonl: repeat" in call(*arguments)[2]
+    assert "from the journal" in call(*arguments)[2]
+
+
 def test_a_missed_target_is_a_result(call, file, curve):
     curve += [(40, 1.25)]
     code, out, _ = call("compare", file, file, "--to", "loss=0.5", *LINK)
