@@ -1,0 +1,216 @@
+"""What an exchange costs in steps, before anything has been trained.
+
+A *penalty* is the steps that a scheme needs to reach a loss, over those of synchronous,
+uncompressed training with the same optimizer. `priors_table` has it for two tiny tasks.
+This module carries it over to a scheme's model, members and length, with a spread that
+grows with the distance. It does not import JAX.
+"""
+
+import math
+import statistics
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, NamedTuple
+
+from diamond.dsl.vocabulary import (
+    AllReduce,
+    Even,
+    Local,
+    NoCompression,
+    ParameterServer,
+    Replicas,
+    Scheme,
+    Text,
+    Transformer,
+    Zero,
+)
+from diamond.dsl.vocabulary.phases import Epochs
+from diamond.dsl.vocabulary.roles import get_partition, iter_strategies
+from diamond.runtime.planning.priors_table import (
+    LEAST_EXCESS,
+    MEMBERS,
+    Estimate,
+    Table,
+    interpolate,
+    read_trials,
+)
+
+PERIODS = (2, 4, 8, 16, 32, 64, 128, 256)
+# The spread, as a share of the excess: from one task to another, and for each doubt.
+TRANSFER, TRANSFER_PER_DOUBT = 0.5, 0.15
+# The spread of an excess near zero: that of the seeds, and for each doubt.
+NOISE, NOISE_PER_DOUBT = 0.03, 0.02
+# A period counts as shorter in a longer run, by this power of the ratio of the lengths.
+LENGTH_POWER = 0.5
+
+
+class Penalty(NamedTuple):
+    """Steps to the loss of synchronous training, over the steps that it takes.
+
+    Attributes:
+        factor: The value to plan with.
+        low: The least that is plausible.
+        high: The most that is plausible.
+        basis: Where the figures come from, in a few words.
+    """
+
+    factor: float
+    low: float
+    high: float
+    basis: str
+
+
+EXACT = Penalty(1.0, 1.0, 1.0, "exact")
+
+
+def list_exchanges() -> list[tuple[str, str]]:
+    """Returns the `(consistency, compression)` to choose from, the exact one first."""
+    quantizers = ("none", "int8", "int4")
+    gradient_codecs = (*quantizers, "cast", "powersgd(rank = 4)", "topk(density = 1 %)")
+    exchanges = [("synchronous", codec) for codec in gradient_codecs]
+    exchanges += [("pipelined(delay = 1)", codec) for codec in quantizers]
+    for every in PERIODS:
+        waited, delay = f"local(every = {every})", f"delay = {every - 1}"
+        overlapped = f"local(every = {every}, {delay}, progress = keep)"
+        exchanges += [(r, codec) for r in (waited, overlapped) for codec in quantizers]
+        # The presets `sparseloco` and `sparse_overlap`.
+        exchanges += [
+            (waited, "tile_topk(density = 3.125 %, bits = 2, decay = 0.95)"),
+            (
+                f"local(every = {every}, outer = nesterov(lr = 0.8, momentum = 0), "
+                f"{delay}, progress = keep, unsent = keep)",
+                "tile_topk(density = 1.5625 %, bits = 1, feedback = false)",
+            ),
+        ]
+    return exchanges
+
+
+def estimate_penalty(scheme: Scheme, *, skips_unknown: bool = False) -> Penalty | None:
+    """Returns the penalty of all of a scheme's exchanges together.
+
+    Args:
+        scheme: A legal scheme.
+        skips_unknown: Whether a topology, rule or codec like which nothing was measured
+            counts as free, so that the others can still be compared.
+
+    Returns:
+        None if there is such a part, unless it is skipped.
+
+    Example:
+        >>> estimate_penalty(Scheme("alone")).factor
+        1.0
+    """
+    task = "text" if isinstance(scheme.model, Transformer) else "digits"
+    task = "text" if isinstance(scheme.data, Text) else task
+    parts = [
+        part
+        for members, block in iter_lossy_exchanges(scheme)
+        for part in _estimate_parts(scheme, task, members, block)
+    ]
+    known = [part for part in parts if part is not None]
+    if not parts:
+        return EXACT
+    if len(known) < len(parts) and not skips_unknown:
+        return None
+    excess = sum(part.excess for part in known)
+    doubts = sum(part.doubts for part in known)
+    doubts += scheme.train.optimizer.name not in ("adam", "adamw")
+    # Members whose data differ drift apart faster, and never more slowly.
+    partition = get_partition(scheme)
+    skew = 0 if partition is None or isinstance(partition, Even) else 4
+    basis = "prior from " + ("a tiny transformer" if task == "text" else "a tiny MLP")
+    if len(known) < len(parts):
+        basis += ", leaving out what was never measured"
+    elif doubts + skew >= 2:
+        basis += ", extrapolated"
+    low = max(excess - _find_spread(excess, doubts), -NOISE)
+    high = excess + _find_spread(excess, doubts + skew)
+    return Penalty(math.exp(excess), math.exp(low), math.exp(high), basis)
+
+
+def iter_lossy_exchanges(scheme: Scheme) -> Iterator[tuple[int, Replicas]]:
+    """Yields the members and clauses of each axis that does not take the exact mean."""
+    sizes = {axis.name: axis.size for axis in scheme.mesh}
+    # The codec of `zero` acts on gradients, like that of synchronous replicas.
+    sharded = [
+        Replicas(axis.name, compression=zero.compression)
+        for axis, zero in iter_strategies(scheme, Zero)
+    ]
+    for block in (*scheme.replicas, *sharded):
+        plain = Replicas(block.axis, block.centralization)
+        if sizes[block.axis] > 1 and not (block == plain and _takes_mean(block)):
+            yield sizes[block.axis], block
+
+
+def _takes_mean(block: Replicas) -> bool:
+    """Whether all members get the mean of what all of them sent."""
+    match block.centralization:
+        case AllReduce(reduce="mean") | ParameterServer(backup=0):
+            return block.redundancy is None
+    return False
+
+
+def _estimate_parts(
+    scheme: Scheme, task: str, members: int, block: Replicas
+) -> Iterator[Estimate | None]:
+    """Yields the excess of each clause, or None for one that is unknown."""
+    if not _takes_mean(block):
+        yield None
+    table = _make_table(task)
+    rule: Any = block.consistency
+    stretch = _find_stretch(scheme, task)
+    of_rule = table.estimate_rule(rule, stretch)
+    if of_rule is None:
+        yield None
+        # Its period still counts, whatever else the rule does.
+        if isinstance(rule, Local):
+            stand_in = Local(rule.every, delay=rule.delay, progress=rule.progress)
+            of_rule = table.estimate_rule(stand_in, stretch)
+    # The mean of gradients does not depend on how the batch is split.
+    scale = _scale_by_members(task, members) if isinstance(rule, Local) else Estimate(1)
+    if of_rule is not None and of_rule.excess > 0:
+        excess = max(of_rule.excess * scale.excess, LEAST_EXCESS)
+        yield Estimate(
+            excess, of_rule.doubts + scale.doubts + abs(math.log2(stretch)) / 2
+        )
+    if not isinstance(block.compression, NoCompression):
+        yield table.estimate_codec(block.compression, rule)
+
+
+def _find_stretch(scheme: Scheme, task: str) -> float:
+    """Returns the factor on a period that makes up for the length of the run."""
+    if isinstance(scheme.train.steps, Epochs):
+        return 1.0
+    steps = next(trial.steps for trial in read_trials() if trial.task == task)
+    return float((steps / scheme.train.steps) ** LENGTH_POWER)
+
+
+def _find_spread(excess: float, doubts: float) -> float:
+    share = TRANSFER + TRANSFER_PER_DOUBT * doubts
+    return excess * share + NOISE + NOISE_PER_DOUBT * doubts
+
+
+@cache
+def _make_table(task: str) -> Table:
+    return Table([t for t in read_trials() if (t.task, t.members) == (task, MEMBERS)])
+
+
+@cache
+def _scale_by_members(task: str, members: int) -> Estimate:
+    """Returns the excess of local steps with some members over that with `MEMBERS`."""
+    excesses: dict[int, dict[object, float]] = {}
+    for trial in read_trials():
+        if trial.task == task:
+            excesses.setdefault(trial.members, {})[trial.rule, trial.codec] = (
+                trial.excess
+            )
+    usual = excesses[MEMBERS]
+    points = [
+        (
+            size,
+            statistics.fmean(probes.values())
+            / statistics.fmean(map(usual.__getitem__, probes)),
+        )
+        for size, probes in excesses.items()
+    ]
+    return interpolate(points, members)
