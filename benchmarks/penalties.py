@@ -43,13 +43,13 @@ model mlp {{ width = 64; layers = 2 }}
 data digits {{ batch = 64 }}
 train {{ optimizer = {optimizer}; steps = 120 }}
 """
-# Each task with its number of seeds. The others show how far the first two carry.
+# The first two have every exchange. The others show how far those results carry.
 TASKS = {
-    "text": (TEXT.format(batch=16, steps=144), 2),
-    "digits": (DIGITS.format(optimizer="adamw(lr = 2e-3)"), 3),
-    "digits_sgd": (DIGITS.format(optimizer="sgd(lr = 0.02, momentum = 0.9)"), 3),
-    "text_long": (TEXT.format(batch=16, steps=576), 1),
-    "text_large_batch": (TEXT.format(batch=64, steps=144), 1),
+    "text": TEXT.format(batch=16, steps=144),
+    "digits": DIGITS.format(optimizer="adamw(lr = 2e-3)"),
+    "digits_sgd": DIGITS.format(optimizer="sgd(lr = 0.02, momentum = 0.9)"),
+    "text_long": TEXT.format(batch=16, steps=576),
+    "text_large_batch": TEXT.format(batch=64, steps=144),
 }
 Exchange = tuple[str, str]
 
@@ -108,28 +108,32 @@ LONG_PROBES = (
     ("synchronous", "int4"),
     local(128),
 )
+# Task, members, exchanges and the number of seeds.
+SERIES = (
+    *(
+        (task, members, EXCHANGES if members == 4 else PROBES, 2)
+        for task in ("text", "digits")
+        for members in (4, 2, 8)
+    ),
+    ("digits_sgd", 4, PROBES, 2),
+    ("text_long", 4, PROBES + LONG_PROBES, 1),
+    ("text_large_batch", 4, PROBES, 1),
+)
 
 
 def iter_trials() -> Iterator[tuple[str, int, Exchange, int]]:
     """Yields each `(task, members, exchange, seed)`."""
-    for seed in range(max(num_seeds for _, num_seeds in TASKS.values())):
-        for task, (_, num_seeds) in TASKS.items():
-            if seed >= num_seeds:
-                continue
-            exchanges: dict[int, tuple[Exchange, ...]]
-            if task in ("text", "digits"):
-                exchanges = {4: EXCHANGES, 2: PROBES, 8: PROBES}
-            else:
-                exchanges = {4: PROBES + LONG_PROBES if task == "text_long" else PROBES}
-            for members in exchanges:
-                yield from ((task, members, x, seed) for x in exchanges[members])
+    for seed in range(max(num_seeds for *_, num_seeds in SERIES)):
+        for task, members, exchanges, num_seeds in SERIES:
+            if seed < num_seeds:
+                yield from ((task, members, exchange, seed) for exchange in exchanges)
 
 
 def make_scheme(task: str, members: int, exchange: Exchange) -> Scheme:
     """Returns a task, trained by members with an exchange."""
     clauses = "consistency = {}; compression = {}".format(*exchange)
     mesh = f"mesh {{ site = {members} }}; replicas over site {{ {clauses} }}"
-    return load_text(TASKS[task][0] + mesh)[0]
+    return load_text(TASKS[task] + mesh)[0]
 
 
 @cache

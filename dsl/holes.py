@@ -221,7 +221,8 @@ def _substitute(node: Any, values: Mapping[Span, tree.Value]) -> Any:
         return tuple(_substitute(item, values) for item in node)
     if isinstance(node, tree.Name | Span) or not dataclasses.is_dataclass(node):
         return node
-    return type(node)(*(_substitute(child, values) for child in vars(node).values()))
+    cls: Any = type(node)
+    return cls(*(_substitute(child, values) for child in vars(node).values()))
 
 
 def _write_replicas(text: str, hole: Hole, newline: str) -> str:

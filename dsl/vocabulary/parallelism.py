@@ -75,7 +75,9 @@ class Pipeline(Term):
             ("zero_bubble", "qi2024zero"),
         ),
     )
-    microbatches: int = arg("microbatches per step", default=4, minimum=1)
+    microbatches: int = arg(
+        "microbatches per step", default=4, minimum=1, allows_auto=True
+    )
     chunks: int = arg("chunks of blocks per stage", default=1, minimum=1)
 
 

@@ -2,8 +2,8 @@
 
 A *penalty* is the steps that a scheme needs to reach a loss, over those of synchronous,
 uncompressed training with the same optimizer. `priors_table` has it for two tiny tasks.
-This module carries it over to a scheme's model, members and length, with a spread that
-grows with the distance. It does not import JAX.
+This module carries it over to a scheme's model, members and optimizer, with a spread
+that grows with the distance. It does not import JAX.
 """
 
 import math
@@ -35,13 +35,13 @@ from diamond.runtime.planning.priors_table import (
     read_trials,
 )
 
-PERIODS = (2, 4, 8, 16, 32, 64, 128, 256)
+PERIODS = (2, 4, 8, 16, 32, 64, 128, 256, 512)
 # The spread, as a share of the excess: from one task to another, and for each doubt.
 TRANSFER, TRANSFER_PER_DOUBT = 0.5, 0.15
 # The spread of an excess near zero: that of the seeds, and for each doubt.
 NOISE, NOISE_PER_DOUBT = 0.03, 0.02
-# A period counts as shorter in a longer run, by this power of the ratio of the lengths.
-LENGTH_POWER = 0.5
+# In a run of fewer rounds, much depends on where the last one falls.
+FEW_ROUNDS = 4
 
 
 class Penalty(NamedTuple):
@@ -158,31 +158,37 @@ def _estimate_parts(
         yield None
     table = _make_table(task)
     rule: Any = block.consistency
-    stretch = _find_stretch(scheme, task)
-    of_rule = table.estimate_rule(rule, stretch)
+    of_rule = table.estimate_rule(rule)
     if of_rule is None:
         yield None
         # Its period still counts, whatever else the rule does.
         if isinstance(rule, Local):
             stand_in = Local(rule.every, delay=rule.delay, progress=rule.progress)
-            of_rule = table.estimate_rule(stand_in, stretch)
-    # The mean of gradients does not depend on how the batch is split.
-    scale = _scale_by_members(task, members) if isinstance(rule, Local) else Estimate(1)
-    if of_rule is not None and of_rule.excess > 0:
-        excess = max(of_rule.excess * scale.excess, LEAST_EXCESS)
-        yield Estimate(
-            excess, of_rule.doubts + scale.doubts + abs(math.log2(stretch)) / 2
-        )
+            of_rule = table.estimate_rule(stand_in)
+    if of_rule is not None and isinstance(rule, Local):
+        yield _adapt_local_steps(of_rule, scheme, task, members, rule.every)
+    elif of_rule is not None and of_rule.excess > 0:
+        # The mean of gradients does not depend on how the batch is split.
+        yield of_rule
     if not isinstance(block.compression, NoCompression):
         yield table.estimate_codec(block.compression, rule)
 
 
-def _find_stretch(scheme: Scheme, task: str) -> float:
-    """Returns the factor on a period that makes up for the length of the run."""
-    if isinstance(scheme.train.steps, Epochs):
-        return 1.0
-    steps = next(trial.steps for trial in read_trials() if trial.task == task)
-    return float((steps / scheme.train.steps) ** LENGTH_POWER)
+def _adapt_local_steps(
+    estimate: Estimate, scheme: Scheme, task: str, members: int, every: int
+) -> Estimate:
+    """Carries the excess of a `local` over to a scheme's optimizer and members."""
+    excess, doubts = estimate
+    if scheme.train.optimizer.name == "sgd":
+        # Adam divides by the noise of a member's own gradients, and so steps less far
+        # at any period. SGD has only the part of the excess that grows with the period.
+        with_sgd, with_adam = _compare_probes("digits_sgd", MEMBERS, "digits")
+        excess -= with_adam - with_sgd
+    scale = _scale_by_members(task, members)
+    doubts += scale.doubts
+    if not isinstance(scheme.train.steps, Epochs):
+        doubts += max(math.log2(FEW_ROUNDS * every / scheme.train.steps), 0)
+    return Estimate(max(excess * scale.excess, LEAST_EXCESS), doubts)
 
 
 def _find_spread(excess: float, doubts: float) -> float:
@@ -198,19 +204,16 @@ def _make_table(task: str) -> Table:
 @cache
 def _scale_by_members(task: str, members: int) -> Estimate:
     """Returns the excess of local steps with some members over that with `MEMBERS`."""
-    excesses: dict[int, dict[object, float]] = {}
-    for trial in read_trials():
-        if trial.task == task:
-            excesses.setdefault(trial.members, {})[trial.rule, trial.codec] = (
-                trial.excess
-            )
-    usual = excesses[MEMBERS]
-    points = [
-        (
-            size,
-            statistics.fmean(probes.values())
-            / statistics.fmean(map(usual.__getitem__, probes)),
-        )
-        for size, probes in excesses.items()
-    ]
-    return interpolate(points, members)
+    sizes = {trial.members for trial in read_trials() if trial.task == task}
+    pairs = {size: _compare_probes(task, size, task) for size in sizes}
+    return interpolate([(n, own / usual) for n, (own, usual) in pairs.items()], members)
+
+
+@cache
+def _compare_probes(task: str, members: int, main_task: str) -> tuple[float, float]:
+    """Returns the mean excess of a series, and of the same exchanges in a main one."""
+    own, usual = (
+        {(t.rule, t.codec): t.excess for t in read_trials() if t[:2] == series}
+        for series in ((task, members), (main_task, MEMBERS))
+    )
+    return statistics.fmean(own.values()), statistics.fmean(usual[key] for key in own)

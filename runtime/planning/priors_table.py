@@ -31,7 +31,8 @@ MEMBERS = 4
 # A trial is given up after this many times the steps, and then counts as that.
 MAX_RATIO = 4
 # Beyond the trials, a doubled period or delay, or half the bytes, costs at least this.
-LEAST_SLOPE = 0.05
+# It is what `text_long` shows between the periods 32 and 128.
+LEAST_SLOPE = 0.17
 # A larger dip is real: outer momentum, for one, diverges at short periods.
 MOST_NOISE = 0.15
 # Exchanges that lose something never tie with the exact one.
@@ -116,13 +117,8 @@ class Table:
             if trial not in self._exact and (rule := self.estimate_rule(trial.rule))
         ]
 
-    def estimate_rule(self, rule: Any, stretch: float = 1.0) -> Estimate | None:
-        """Returns the excess of a rule without a codec, or None if it is unknown.
-
-        Args:
-            rule: A consistency rule.
-            stretch: Factor on its period, for a run of another length.
-        """
+    def estimate_rule(self, rule: Any) -> Estimate | None:
+        """Returns the excess of a rule without a codec, or None if it is unknown."""
         if isinstance(rule, Synchronous):
             return Estimate(0.0)
         if isinstance(rule, Pipelined):
@@ -137,7 +133,7 @@ class Table:
             if not any(_is_like(rule, t.rule) for t in read_trials()):
                 return None
             rule = Local(rule.every, delay=rule.delay, progress=rule.progress)
-        waited = self._estimate_waited(rule, rule.every * stretch)
+        waited = self._estimate_waited(rule)
         if waited is None or not rule.delay:
             return waited
         # What a delay of a whole period would add, by the period.
@@ -146,25 +142,25 @@ class Table:
             other = trial.rule
             is_delayed = isinstance(other, Local) and other.delay > 0
             if is_delayed and other.progress == rule.progress:
-                base = self._estimate_waited(other, other.every)
+                base = self._estimate_waited(other)
                 assert base is not None
                 added = max(trial.excess - base.excess, 0.0)
                 points.append((other.every, added * other.every / other.delay))
         if not points:
             return None
-        whole = interpolate(points, rule.every * stretch)
+        whole = _blend(points, rule.every)
         added = whole.excess * rule.delay / rule.every
         doubts = max(waited.doubts, whole.doubts) + (rule.outer != Local(1).outer)
         return Estimate(waited.excess + added, doubts)
 
-    def _estimate_waited(self, rule: Local, period: float) -> Estimate | None:
+    def _estimate_waited(self, rule: Local) -> Estimate | None:
         """Returns the excess that a `local` would have without its delay."""
         points = [
             (trial.rule.every, trial.excess)
             for trial in self._exact
             if _is_like(rule, trial.rule) and not trial.rule.delay
         ]
-        return _lift(interpolate(points, period)) if points else None
+        return _lift(interpolate(points, rule.every)) if points else None
 
     def estimate_codec(self, codec: Any, rule: Any) -> Estimate | None:
         """Returns what a codec adds to a rule's excess, or None if it is unknown."""

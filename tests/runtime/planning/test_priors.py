@@ -41,7 +41,7 @@ def estimate(clauses, *overrides, task=TASK, **options):
     [
         *((*exchange, excess, False) for exchange, excess in MADE_UP.items()),
         ("local(every = 4)", "none", 0.2, False),
-        ("local(every = 32)", "none", 0.5, True),
+        ("local(every = 32)", "none", 0.64, True),
         (f"local(every = 8, delay = 2, {KEEP})", "none", 0.4, False),
         (f"local(every = 8, delay = 4, {KEEP})", "int4", 0.55, True),
         ("synchronous", "powersgd(rank = 2, start = 9)", 0.3, False),
@@ -87,6 +87,7 @@ def test_a_measured_exchange_gets_its_own_figure():
     "change",
     [
         "mesh.site=64",
+        "train.steps=12",
         "replicas.site.consistency.every=128",
         "train.optimizer=muon(lr = 0.01)",
     ],
@@ -96,6 +97,14 @@ def test_the_spread_widens_away_from_the_trials(change):
         estimate("consistency = local(every = 8)", *x) for x in ((), (change,))
     )
     assert far.factor >= near.factor and far.high / far.low > near.high / near.low
+
+
+def test_local_steps_cost_less_with_sgd_and_with_fewer_members():
+    usual, *others = (
+        estimate("consistency = local(every = 8)", change).factor
+        for change in ("mesh.site=4", "mesh.site=2", "train.optimizer=sgd(lr = 0.1)")
+    )
+    assert 1 < others[1] < others[0] < usual
 
 
 def test_skewed_data_raises_only_the_upper_limit():
