@@ -432,7 +432,10 @@ def test_the_program_of_two_processes_is_certified(tmp_path):
     ]
     outputs = [process.communicate(timeout=120)[0] for process in pair]
     assert [process.returncode for process in pair] == [0, 0]
-    assert outputs[0] == outputs[1] == f"{session_of(scheme).certify()}\n"
+    assert outputs[0] == outputs[1]
+    # The last line has the memory, which grows as several processes pack their sums.
+    alone = str(session_of(scheme).certify())
+    assert outputs[0].splitlines()[:-1] == alone.splitlines()[:-1]
 
 
 def slurm(rank):

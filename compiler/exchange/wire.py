@@ -15,8 +15,10 @@ from typing import Any, NamedTuple, TypeVar
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.flatten_util import ravel_pytree
 from jax.typing import DTypeLike
 
+from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.plan import CollectiveKind, Message, Pairs
 from diamond.compiler.random_bits import Stream, fold_in, make_seed
 
@@ -143,7 +145,7 @@ def mesh_wire(
         axis=axis,
         size=size,
         rank=lambda: jax.lax.axis_index(axis),
-        sum=lambda tree: jax.lax.psum(tree, axis),
+        sum=lambda tree: _sum_tree(tree, axis),
         max=lambda array: jax.lax.pmax(array, axis),
         all_gather=lambda array: jax.lax.all_gather(array, axis),
         all_to_all=lambda array: jax.lax.all_to_all(array, axis, 0, 0),
@@ -151,6 +153,23 @@ def mesh_wire(
         outer_rank=find_outer_rank if outer_axes else None,
         seed=seed,
     )
+
+
+def _sum_tree(tree: Any, axis: str) -> Any:
+    """Like `psum`, but between CPUs of several processes in one vector per dtype.
+
+    XLA fuses the all-reduces of a tree, yet gloo runs one for each leaf, and each waits
+    for its own round trips. Elsewhere, packing the leaves would only copy them.
+    """
+    if jax.process_count() == 1 or not is_traced_for_cpu():
+        return jax.lax.psum(tree, axis)
+    leaves, treedef = jax.tree.flatten(tree)
+    for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
+        group = {i: leaf for i, leaf in enumerate(leaves) if leaf.dtype == dtype}
+        vector, unravel = ravel_pytree(group)
+        for index, total in unravel(jax.lax.psum(vector, axis)).items():
+            leaves[index] = total
+    return jax.tree.unflatten(treedef, leaves)
 
 
 class MessageRecorder:
