@@ -108,7 +108,7 @@ def _run_of(term: Any, gradient: np.ndarray[Any, Any]) -> Callable[[], None]:
     )
     parts = np.split(gradient, len(SHAPES))
     values = [jnp.asarray(p.reshape(s)) for p, s in zip(parts, SHAPES, strict=True)]
-    return _Share(make_compressor(term, site), site, values)
+    return MemberShare(make_compressor(term, site), site, values)
 
 
 class _RoundTrip:
@@ -127,7 +127,7 @@ class _RoundTrip:
         jax.block_until_ready(self.decoded)
 
 
-class _Share:
+class MemberShare:
     """What one member computes for a mean: from what it hears to what it sends."""
 
     def __init__(

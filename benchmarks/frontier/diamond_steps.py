@@ -22,8 +22,9 @@ import jax
 import numpy as np
 from jax._src import cache_key
 
+import diamond
 from benchmarks.frontier import footing
-from benchmarks.frontier.contest import SCHEMES, Contest, scheme_of
+from benchmarks.frontier.contest import SCHEMES, Contest
 from benchmarks.frontier.meter import print_step
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.step.state import State
@@ -40,9 +41,9 @@ def main() -> None:
     """Trains, and prints at rank 0."""
     arguments = _arguments()
     footing.take(int(os.environ["RANK"]))
-    scheme = scheme_of("ddp", arguments.set)
-    peers = _join()
-    session = open_session(scheme, SCHEMES, peers=peers)
+    scheme = diamond.load(arguments.file, arguments.set)
+    peers = join_hosts()
+    session = open_session(scheme, arguments.file.parent, peers=peers)
 
     opened = time.monotonic()
     _share_cache(peers)
@@ -102,7 +103,7 @@ def _train(session: Session, state: State, steps: Iterable[int]) -> State:
     return state
 
 
-def _join() -> Peers:
+def join_hosts() -> Peers:
     """Joins the other hosts, as the network's environment tells where they are."""
     rank, hosts = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
@@ -113,9 +114,8 @@ def _join() -> Peers:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benchmarks.frontier.diamond_steps")
     parser.add_argument("--stop", type=int, help="ends the run after so many steps")
-    parser.add_argument(
-        "--set", action="append", default=[], help="into schemes/ddp.diamond"
-    )
+    parser.add_argument("--file", type=Path, default=SCHEMES / "ddp.diamond")
+    parser.add_argument("--set", action="append", default=[], help="into the file")
     return parser.parse_args()
 
 

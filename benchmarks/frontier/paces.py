@@ -99,12 +99,12 @@ def measure_paces(
         for is_free, group in itertools.groupby(rates, lambda rate: rate is None):
             timed = list(group)
             warm = None if is_free else max(WARM_UP_RATE, timed[0], key=count_bits)
-            with _start(scheme, command, warm, delay_ms) as (net, output):
+            with start_hosts(scheme, command, warm, delay_ms) as (net, output):
                 count_sent = functools.partial(queued, net.hosts[0].space, LINK)
                 marks = read_marks(output, period, count_sent)
                 last = next(mark for mark in marks if mark.step >= WARM_UP_STEPS)
                 for rate in timed:
-                    _shape(net, rate)
+                    shape_links(net, rate)
                     first, last = time_periods(
                         marks, last, time.monotonic(), is_idle_at_marks=is_idle
                     )
@@ -124,7 +124,10 @@ def clock_run(
     scheme = scheme_of("ddp", overrides)
     with (
         _prepare(overrides, None) as command,
-        _start(scheme, [*command, f"--stop={steps}"], rate, delay_ms) as (_, output),
+        start_hosts(scheme, [*command, f"--stop={steps}"], rate, delay_ms) as (
+            _,
+            output,
+        ),
     ):
         for fields in map(json.loads, output):
             if "loss" in fields:
@@ -173,14 +176,14 @@ def _prepare(overrides: Sequence[str], method: str | None) -> Iterator[list[str]
 
 
 @contextlib.contextmanager
-def _start(
+def start_hosts(
     scheme: Scheme, command: Sequence[str], rate: str | None, delay_ms: float
 ) -> Iterator[tuple[network.Network, Iterator[bytes]]]:
     """Starts a command on the scheme's hosts, and gives what the first one prints."""
     (axis,) = scheme.mesh
     with contextlib.ExitStack() as stack:
         net = stack.enter_context(network.opened(axis.size))
-        _shape(net, rate)
+        shape_links(net, rate)
         if rate is not None and delay_ms:
             # A frame passes the lines of two hosts, and each adds half its round trip.
             for host in net.hosts:
@@ -204,7 +207,8 @@ def _follow(jobs: Sequence[subprocess.Popen[bytes]]) -> Iterator[bytes]:
             yield from lines
 
 
-def _shape(net: network.Network, rate: str | None) -> None:
+def shape_links(net: network.Network, rate: str | None) -> None:
+    """Gives all links a rate, with a burst of one frame. None changes nothing."""
     if rate is None:
         return
     for host in net.hosts:

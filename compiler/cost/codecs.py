@@ -1,15 +1,103 @@
-"""The time that a device computes for an exchange: its codec and its rule."""
+"""The time that a device computes for an exchange: its codec and its rule.
 
-from diamond.compiler.cost.compute import find_slowdown
+A codec's cost is stated for one value, in units of the exchange of one value in `int8`
+that `Machine.coding_rate` times. `benchmarks/prediction/codecs.py` measured the ratios
+on a CPU. They are assumed to hold on accelerators too.
+"""
+
+from typing import NamedTuple
+
+from diamond.compiler.cost.compute import count_value_bytes, find_slowdown
 from diamond.compiler.cost.machine import Machine
-from diamond.compiler.plan import Exchange, Plan
+from diamond.compiler.plan import Exchange, MeshAxis, Plan
+from diamond.dsl import vocabulary
+from diamond.dsl.vocabulary.scheme import Compression
 
-_COSTS = {"NoCompression": 0.2, "Cast": 0.6, "TopK": 15, "Dgc": 12, "TileTopK": 8}
+
+class _Cost(NamedTuple):
+    """The cost of a codec for each value that is exchanged, kept or received.
+
+    Attributes:
+        base: For each value of the tensors.
+        kept: For each value that a sparse codec selects.
+        received: For each such value of each member.
+    """
+
+    base: float
+    kept: float = 0.0
+    received: float = 0.0
+
+
+_COSTS: dict[type, _Cost] = {
+    vocabulary.NoCompression: _Cost(0.0),
+    vocabulary.Cast: _Cost(0.26),
+    vocabulary.Int8: _Cost(0.55),
+    vocabulary.Int4: _Cost(0.8),
+    vocabulary.Qsgd: _Cost(1.0),
+    vocabulary.Sign: _Cost(0.65),
+    vocabulary.Ternary: _Cost(0.9),
+    vocabulary.OneBit: _Cost(0.85),
+    vocabulary.TopK: _Cost(1.25, kept=58, received=0.3),
+    vocabulary.Dgc: _Cost(1.35, kept=58, received=0.3),
+    vocabulary.RandomK: _Cost(0.5),
+    vocabulary.PowerSgd: _Cost(0.36),
+    vocabulary.Gradiveq: _Cost(0.7),
+    vocabulary.TileTopK: _Cost(1.65, kept=17, received=3.0),
+}
+# A codec without a row is taken to cost as much as the dearest quantizer.
+_UNKNOWN = _Cost(1.0)
+_PER_RANK, _DCT = 0.12, 3.2
+# The second of two phases encodes a chunk again.
+_TWO_PHASE_RATIO = 1.25
+# Passes over the values. A mean scales them, and its collective copies and adds them.
+# `local` also forms a displacement, takes its outer step, and stores a new anchor.
+_MEAN_PASSES, _LOCAL_PASSES = 6, 10
+
+
+def find_codec_cost(codec: Compression, num_members: int) -> float:
+    """Returns the cost of exchanging one value.
+
+    Example:
+        >>> round(find_codec_cost(vocabulary.TopK(density=0.05), num_members=2), 2)
+        4.18
+    """
+    if isinstance(codec, vocabulary.OneBit) and codec.start:
+        return 0.0  # Its warm-up is dense.
+    row = _COSTS.get(type(codec), _UNKNOWN)
+    density: float = getattr(codec, "density", 0.0)
+    cost = row.base + density * (row.kept + num_members * row.received)
+    if isinstance(codec, vocabulary.PowerSgd):
+        cost += _PER_RANK * codec.rank
+    if isinstance(codec, vocabulary.TileTopK) and codec.transform == "dct":
+        cost += _DCT
+    return cost
 
 
 def estimate_coding_seconds(plan: Plan, exchange: Exchange, machine: Machine) -> float:
     """Returns the time of one round, without that on the link."""
+    agreement = exchange.agreement
+    num_members = plan.axis(agreement.axis).size
+    cost = find_codec_cost(agreement.compression, num_members)
+    if exchange.route in ("two_phase", "server"):
+        cost *= _TWO_PHASE_RATIO
+    num_passes = _MEAN_PASSES if num_members > 1 else 0
+    if exchange.subject == "parameters":
+        num_passes += _LOCAL_PASSES
+    seconds = cost / machine.coding_rate
+    seconds += num_passes * count_value_bytes(plan) / machine.bandwidth
     tensors = plan.local_tensors
     num_values = sum(tensors[index].elements for index in exchange.leaves)
-    cost = _COSTS.get(type(exchange.agreement.compression).__name__, 1.5)
-    return cost * num_values / machine.coding_rate * find_slowdown(plan, machine)
+    return num_values * seconds * find_slowdown(plan, machine)
+
+
+def estimate_zero_coding_seconds(plan: Plan, axis: MeshAxis, machine: Machine) -> float:
+    """Returns the time a step of the codec that `zero` has over an axis, if any."""
+    if not isinstance(axis.strategy, vocabulary.Zero) or axis.size == 1:
+        return 0.0
+    cost = find_codec_cost(axis.strategy.compression, axis.size)
+    # A device encodes the gradients of all shards, and not only of its own.
+    shards = sum(
+        tensor.elements for tensor in plan.local_tensors if tensor.needs_gradient
+    )
+    seconds = cost * shards * axis.size / machine.coding_rate
+    return seconds * find_slowdown(plan, machine)

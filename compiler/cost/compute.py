@@ -5,42 +5,62 @@ import math
 
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.parallelism.stages.schedules import make_table
-from diamond.compiler.plan import Plan, find_strategy_axis
+from diamond.compiler.plan import Plan, Work, find_strategy_axis
 from diamond.dsl.vocabulary import Pipeline
+
+# The next two were fitted on a CPU, to 18 transformers, MLPs and convolutional nets.
+# A fusion writes what an unfused operation reads, and XLA often copies it in between.
+_UNFUSED_PASSES = 3.0
+# An elementwise result takes a CPU as long as so many bytes. An accelerator hides it.
+_ELEMENT_BYTES = 0.75
+# The assumed time for an accelerator to start an operation.
+_KERNEL_SECONDS = 3e-6
 
 
 def estimate_compute_seconds(plan: Plan, machine: Machine) -> float:
     """Returns the time of the gradient and the update, with a pipeline's idle ticks.
 
     Raises:
-        ValueError: If the plan has not been through `add_flops`.
+        ValueError: If the plan has not been through `add_work`.
     """
-    work = plan.work
-    if work is None:
-        raise ValueError("the plan has no count of its work: pass it to `add_flops`")
-    num_bytes = work.product_bytes + work.other_bytes
+    work = _get_work(plan)
+    seconds = work.product_flops / machine.product_flops
+    seconds += count_memory_bytes(plan, machine.platform) / machine.bandwidth
     if machine.platform != "cpu":
-        num_bytes -= work.tile_bytes
-    busy = (
-        work.product_flops / machine.product_flops
-        + num_bytes / machine.bandwidth
-        + work.elements / machine.element_rate
-        + work.kernels * machine.kernel_seconds
-    )
+        seconds += work.kernels * _KERNEL_SECONDS
     if axis := find_strategy_axis(plan.axes, Pipeline):
-        busy /= 1 - _find_bubble(axis.strategy, axis.size)
-    seconds = (busy + machine.step_seconds) * find_slowdown(plan, machine)
-    return seconds + estimate_update_seconds(plan, machine)
+        update = _count_update_bytes(plan) / machine.bandwidth
+        bubble = _find_bubble(axis.strategy, axis.size)
+        seconds = (seconds - update) / (1 - bubble) + update
+    return (seconds + machine.step_seconds) * find_slowdown(plan, machine)
 
 
 def estimate_update_seconds(plan: Plan, machine: Machine) -> float:
-    """Returns the time to read the gradients, and to rewrite parameters and state."""
+    """Returns the part of that for rewriting the parameters and the optimizer state."""
+    return _count_update_bytes(plan) / machine.bandwidth * find_slowdown(plan, machine)
+
+
+def count_memory_bytes(plan: Plan, platform: str) -> float:
+    """Returns the bytes that a device moves in a step, or work that takes as long."""
+    work = _get_work(plan)
+    num_bytes = work.product_bytes + _UNFUSED_PASSES * work.other_bytes
+    if platform == "cpu":
+        num_bytes += work.tile_bytes + _ELEMENT_BYTES * work.elements
+    return num_bytes + _count_update_bytes(plan)
+
+
+def _get_work(plan: Plan) -> Work:
+    if plan.work is None:
+        raise ValueError("the plan has no count of its work: pass it to `add_work`")
+    return plan.work
+
+
+def _count_update_bytes(plan: Plan) -> int:
+    """Counts a read of the gradients, and a read and a write of all that is updated."""
     num_values = sum(t.elements for t in plan.local_tensors if t.is_updated)
     # A moving average reads the parameters once more, and rewrites itself.
     num_passes = 3 if plan.average_decay is None else 6
-    num_bytes = num_passes * num_values * count_value_bytes(plan)
-    num_bytes += 2 * plan.optimizer_bytes
-    return num_bytes / machine.bandwidth * find_slowdown(plan, machine)
+    return num_passes * num_values * count_value_bytes(plan) + 2 * plan.optimizer_bytes
 
 
 def count_value_bytes(plan: Plan) -> int:

@@ -4,12 +4,15 @@ from dataclasses import dataclass
 from typing import Literal
 
 from diamond.compiler.plan.transports import Transport
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import ACCELERATORS, find_peak_flops
 
 Engine = Literal["mesh", "actors"]
 
 # The shares of a data sheet's peaks that are assumed. Neither has been measured.
 PRODUCT_EFFICIENCY, MEMORY_EFFICIENCY = 0.65, 0.8
+# An accelerator is assumed to pass over the values ten times for `int8` with feedback.
+CODING_BYTES = 40
 # For each accelerator, its name in `PEAK_TFLOPS`, and its memory's bytes a second.
 _DATA_SHEETS = {
     "a100": ("A100-SXM4-80GB", 2_039e9),
@@ -30,10 +33,8 @@ class Machine:
         memory: Bytes that a program can use. A CPU's devices share them.
         product_flops: FLOP/s in matrix products.
         bandwidth: Bytes a second to and from memory.
-        element_rate: Results a second of fused elementwise operations.
-        kernel_seconds: Time to start an operation that is not fused.
-        step_seconds: Time that the host needs to start a step.
         coding_rate: Values a second that pass through an exchange in `int8`.
+        step_seconds: Time that the host needs to start a step.
         platform: `"cpu"`, `"gpu"` or `"tpu"`.
         core_share: The share of a CPU's cores that one device keeps busy.
         num_hosts: Hosts that run on these same cores, as namespaces or containers do.
@@ -43,10 +44,8 @@ class Machine:
     memory: int
     product_flops: float
     bandwidth: float
-    element_rate: float = float("inf")
-    kernel_seconds: float = 0.0
+    coding_rate: float
     step_seconds: float = 0.0
-    coding_rate: float = float("inf")
     platform: str = "cpu"
     core_share: float = 1.0
     num_hosts: int = 1
@@ -55,6 +54,11 @@ class Machine:
     def transport(self) -> Transport:
         """The library that carries the collectives between hosts."""
         return "gloo" if self.platform == "cpu" else "native"
+
+
+def find_transport(scheme: Scheme) -> Transport:
+    """Returns a scheme's library of collectives: gloo, unless it names a chip."""
+    return "gloo" if scheme.accelerator is None else "native"
 
 
 def look_up_machine(name: str, precision: str) -> Machine:
@@ -75,8 +79,6 @@ def look_up_machine(name: str, precision: str) -> Machine:
         accelerator.memory,
         PRODUCT_EFFICIENCY * peak / (_TPU_PASSES[precision] if is_tpu else 1),
         bandwidth,
-        kernel_seconds=3e-6,
-        # Ten passes over values of 4 bytes: to add the residual, encode and decode.
-        coding_rate=bandwidth / 40,
+        coding_rate=bandwidth / CODING_BYTES,
         platform=accelerator.platform,
     )

@@ -1,14 +1,12 @@
 """The time and the price of a whole run, on each engine and at each tariff."""
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from diamond.compiler.cost.goodput import estimate_goodput, has_members
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.plan import Plan
-from diamond.dsl.vocabulary import Scheme
-
-Price = Any
+from diamond.dsl.vocabulary import Price, Scheme
 
 
 class RunCost(NamedTuple):
@@ -33,7 +31,7 @@ class RunCost(NamedTuple):
 
 def estimate_money(seconds: float, num_devices: int, price: Price) -> float:
     """Returns the rent of devices that are paid for all the time, busy or not."""
-    return float(seconds / 3600 * num_devices * price.amount) if price.amount else 0.0
+    return seconds / 3600 * num_devices * price.amount
 
 
 def estimate_runs(
@@ -44,7 +42,7 @@ def estimate_runs(
     With `spot`, the scheme's `interruptions` hit only the spot hosts. Without, they
     apply at `price`. An engine that cannot run the scheme is left out.
     """
-    spot, full = getattr(scheme, "spot", None), getattr(scheme, "price", None)
+    spot, full = scheme.spot, scheme.price
     tariffs = [(False, full)] if full or not spot else []
     tariffs += [(True, spot)] if spot else []
     engines: list[Engine] = ["mesh", "actors"] if has_members(scheme) else ["mesh"]

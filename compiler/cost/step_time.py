@@ -2,7 +2,10 @@
 
 from typing import NamedTuple
 
-from diamond.compiler.cost.codecs import estimate_coding_seconds
+from diamond.compiler.cost.codecs import (
+    estimate_coding_seconds,
+    estimate_zero_coding_seconds,
+)
 from diamond.compiler.cost.collectives import estimate_link_seconds
 from diamond.compiler.cost.compute import (
     estimate_compute_seconds,
@@ -38,11 +41,11 @@ def estimate_step_time(
     """Returns the mean over all steps of a run, without compilation and evaluation.
 
     Raises:
-        ValueError: If the plan has not been through `add_flops`.
+        ValueError: If the plan has not been through `add_work`.
     """
     compute = estimate_compute_seconds(plan, machine)
     links = [axis for axis in plan.axes if axis.bandwidth]
-    coding = dict.fromkeys(plan.axis_sizes, 0.0)
+    coding = {a.name: estimate_zero_coding_seconds(plan, a, machine) for a in plan.axes}
     wire = {
         axis.name: estimate_link_seconds(
             plan, axis, plan.iter_strategy_rates(axis), machine, engine

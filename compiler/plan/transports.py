@@ -1,5 +1,16 @@
-"""The time of one collective on a link, by the library that carries it."""
+"""The time of a collective on a link, by the library that carries it.
 
+With T the time to transmit what a device sends, and L the latency one way, a library
+for accelerators is taken to need T + hops * L.
+
+gloo, which joins CPUs over TCP, sends a buffer only after its receiver has announced
+that it is ready, so a hop takes 2 L. Where two hosts send to each other over one
+connection, the later one sends its data before its own announcement, which then waits
+behind that data. The two directions take turns, and T counts up to twice.
+`benchmarks/prediction/collectives.py` times each kind.
+"""
+
+import math
 from collections.abc import Iterable
 from typing import Literal
 
@@ -9,21 +20,60 @@ from diamond.compiler.plan.messages import Message
 # `gloo` joins CPUs. `native` stands for NCCL on GPUs and the interconnect of TPUs.
 Transport = Literal["gloo", "native"]
 
-# An Ethernet frame of 1514 bytes carries 1448 of TCP's.
-FRAME_RATIO = 1514 / 1448
+# An Ethernet frame of 1514 bytes carries 1448 of TCP's, and an acknowledgement of 66
+# bytes for every second frame shares the link with the data of the other direction.
+FRAME_RATIO = (1514 + 66 / 2) / 1448
+# gloo's all-reduce has two segments of at most this size in flight.
+_SEGMENT_BYTES = 2**20
+# The share of T that is lost if the directions take turns. They do not in every round,
+# and an all-gather sends in two halves. These were fitted on 2 to 4 hosts.
+_TURN_SHARES = {"all-to-all": 0.75, "all-gather": 0.5, "collective-permute": 0.75}
+# A reduce-scatter among more than two halves its operand step by step, and then sends
+# each result to its owner. It took this multiple of T.
+_HALVING_RATIO = 2.1
 
 
 def estimate_message_seconds(
     message: Message, axis: MeshAxis, transport: Transport
 ) -> float:
-    """Returns the time of a collective over an axis, or 0 if it declares no link."""
+    """Returns the time of a collective over an axis, or 0 if it declares no link.
+
+    Example:
+        >>> axis = MeshAxis("host", 4, bandwidth=4800.0, latency=0.5)
+        >>> estimate_message_seconds(Message("all-reduce", "f32", 100), axis, "native")
+        4.0
+    """
     if not axis.bandwidth or axis.size == 1:
         return 0.0
-    transmission = message.wire_bytes(axis.size) * 8 / axis.bandwidth
-    latency = message.hops(axis.size) * (axis.latency or 0.0)
+    size, latency = axis.size, axis.latency or 0.0
+    seconds = message.wire_bytes(size) * 8 / axis.bandwidth
     if transport == "native":
-        return transmission + latency
-    return FRAME_RATIO * transmission + 2 * latency
+        # All parts of an all-to-all leave at once.
+        hops = 1 if message.kind == "all-to-all" else message.hops(size)
+        return seconds + hops * latency
+    seconds *= FRAME_RATIO
+    if message.kind == "all-reduce":
+        chunk_segments = math.ceil(message.operand_bytes / size / _SEGMENT_BYTES)
+        num_segments = (size - 1) * max(2, chunk_segments)
+        return 2 * _pass_around_ring(seconds / 2, num_segments, latency)
+    if message.kind == "reduce-scatter":
+        ratio = _HALVING_RATIO if size > 2 else 1.0
+        return ratio * seconds + 2 * latency * math.log2(size)
+    if message.kind == "all-gather" and size > 2:
+        return _pass_around_ring(seconds, 2 * (size - 1), latency)
+    is_mutual = not message.pairs or any(
+        (target, source) in message.pairs for source, target in message.pairs[:1]
+    )
+    # A message shorter than the latency cannot make one host that much later.
+    lost = _TURN_SHARES[message.kind] * max(0.0, seconds - latency) if is_mutual else 0
+    return seconds + lost + 2 * latency
+
+
+def _pass_around_ring(seconds: float, num_segments: int, latency: float) -> float:
+    """Returns the time of segments that take `seconds` in all, two at a time."""
+    segment = seconds / num_segments
+    stalled = num_segments / 2 * (segment + 2 * latency) + segment
+    return max(seconds + 2 * latency, stalled)
 
 
 def estimate_mean_seconds(

@@ -15,7 +15,7 @@ class Work:
         product_bytes: Bytes of their operands and results.
         other_bytes: The same for other operations that XLA does not fuse, such as
             reductions, and for what a loop slices and stacks.
-        tile_bytes: The part of both that belongs to tiles of long attention, which an
+        tile_bytes: In place of both within the tiles of long attention, which an
             accelerator's kernel keeps on the chip.
         elements: Results of elementwise operations, which XLA fuses.
         kernels: Operations that XLA does not fuse.

@@ -64,7 +64,10 @@ def _count_bodies(
         sliced = equation.invars[num_consts + num_carry :]
         total["other_bytes"] += _count_bytes([*sliced, *equation.outvars[num_carry:]])
     if params.get("name") in _ATTENTION_LOOPS:
-        total["tile_bytes"] = total["product_bytes"] + total["other_bytes"]
+        total["tile_bytes"] = total.pop("product_bytes", 0) + total.pop(
+            "other_bytes", 0
+        )
+        total["kernels"] = 1
     return total
 
 

@@ -20,6 +20,7 @@ from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
 from diamond.compiler.plan import ITEM_BYTES, TEMPORARIES, MeshAxis, Message, Plan
 from diamond.compiler.plan.exchanges import Exchange
+from diamond.compiler.plan.transports import Transport
 from diamond.compiler.program.overlap_plan import (
     describe_hidden_time,
     find_overlapping,
@@ -56,11 +57,11 @@ _FROZEN_DESCRIPTIONS = {
 }
 
 
-def explain(plan: Plan) -> str:
+def explain(plan: Plan, transport: Transport = "gloo") -> str:
     """Returns a multi-section report of a plan's algorithms and predicted costs.
 
     FLOPs and activation memory appear only if `add_flops` and `add_activation_memory`
-    have been applied to `plan`.
+    have been applied to `plan`. Times on links are those of `transport`.
     """
     devices = format_count(plan.num_devices, "device")
     heading = (
@@ -71,10 +72,10 @@ def explain(plan: Plan) -> str:
         "mesh, outermost axis first": format_table(_tabulate_mesh(plan)),
         "frozen parameters": _describe_frozen(plan),
         "sharding of one replica": _describe_sharding(plan),
-        "exchanges": _describe_exchanges(plan),
+        "exchanges": _describe_exchanges(plan, transport),
         **{f"pipeline over {a.name}": _describe_pipeline(a) for a in plan.axes},
         "one step": plan.equations,
-        "bytes sent per device": format_table(_tabulate_bytes_sent(plan)),
+        "bytes sent per device": format_table(_tabulate_bytes_sent(plan, transport)),
     }
     # If the members of an axis hold private data, itemize everything they send.
     for axis in plan.axes:
@@ -82,7 +83,8 @@ def explain(plan: Plan) -> str:
             title = f"data sent by each member of `{axis.name}` during training"
             sections[title] = _describe_egress(plan, axis)
     sections["memory per device"] = format_table(_tabulate_memory(plan))
-    twin_rows = [[m.name, format_bytes(m.bytes)] for m in list_twin_memory(plan)]
+    twins = list_twin_memory(plan) if transport == "gloo" else []
+    twin_rows = [[item.name, format_bytes(item.bytes)] for item in twins]
     sections["memory per twin device, with overlap"] = format_table(twin_rows)
     sections["work"] = format_table(_tabulate_compute(plan))
     paragraphs = ["\n  ".join([name, *body]) for name, body in sections.items() if body]
@@ -169,7 +171,7 @@ def _get_purpose(scope: str, default: str) -> str:
     return _TRAFFIC_PURPOSES.get(scope.rpartition(".")[2], default)
 
 
-def _describe_exchanges(plan: Plan) -> list[str]:
+def _describe_exchanges(plan: Plan, transport: Transport) -> list[str]:
     """Lists each exchange's algorithm, timing, route and messages."""
     if not plan.exchanges:
         if plan.traffic and not find_ensemble_axis(plan.axes):
@@ -177,7 +179,8 @@ def _describe_exchanges(plan: Plan) -> list[str]:
         subject = "each member" if find_ensemble_axis(plan.axes) else "one device"
         return [f"none: {subject} trains alone"]
     lines: list[str] = []
-    overlapping = find_overlapping(plan)
+    # A mesh overlaps on twin devices, which only CPUs have.
+    overlapping = find_overlapping(plan) if transport == "gloo" else {}
     for exchange in plan.exchanges:
         agreement = exchange.agreement
         consistency = agreement.consistency
@@ -269,10 +272,10 @@ def _describe_pipeline(axis: MeshAxis) -> list[str]:
     ]
 
 
-def _tabulate_bytes_sent(plan: Plan) -> list[list[str]]:
+def _tabulate_bytes_sent(plan: Plan, transport: Transport) -> list[list[str]]:
     """Returns the mean bytes per step over each axis, compared with an all-reduce."""
     precision = "fp64" if plan.precision == "fp64" else "fp32"
-    seconds = plan.wire_seconds()
+    seconds = plan.wire_seconds(transport)
     ratio_header = f"of a dense {precision} all-reduce"
     time_header = "time on its link" if seconds else ""
     rows = [["axis", "per step, on average", ratio_header, time_header]]

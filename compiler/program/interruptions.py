@@ -103,7 +103,9 @@ def describe_interruptions(scheme: Scheme) -> str:
     for t in STEP_SECONDS:
         label = f"  if a step takes {t:g} s" if t else "useful time, at most"
         rows.append([label, *(f"{cost.useful_time[t]:.1%}" for cost in costs)])
-    lines = [*format_table(rows), "the step time is unknown before the run"]
+    lines = format_table(rows)
+    if scheme.device is None:
+        lines.append("the step time is unknown without `hardware.device`")
     if scheme.train.checkpoint is None:
         lines.append("without `train.checkpoint`, a mesh restarts from step 0")
     if "islands" in by_engine:

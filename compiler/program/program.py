@@ -16,6 +16,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
+from diamond.compiler.cost.machine import find_transport, look_up_machine
 from diamond.compiler.deprecated import Stacking, accept_old_keys
 from diamond.compiler.exchange.redundancy.coded import repeat_rows
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
@@ -37,6 +38,7 @@ from diamond.compiler.program.estimates import add_activation_memory, add_flops
 from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.explain import explain
+from diamond.compiler.program.explain_runs import describe_runs
 from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.program.restored_state import place_state
 from diamond.compiler.step.batch_tree import flatten_batch
@@ -318,10 +320,13 @@ class Program:
     def explain(self) -> str:
         """Returns a report of the mesh, algorithms, communication, memory and FLOPs."""
         shapes = self.executables.batch_shapes
-        plan = add_flops(self.plan, self.task, shapes)
         is_on_cpu = self.mesh.devices.flat[0].platform == "cpu"
+        plan = add_flops(self.plan, self.task, shapes, is_on_cpu=is_on_cpu)
         plan = add_activation_memory(plan, self.task, shapes, is_on_cpu=is_on_cpu)
-        text = explain(plan)
+        text = explain(plan, find_transport(self.scheme) if is_on_cpu else "native")
+        if name := self.scheme.accelerator:
+            machine = look_up_machine(name, plan.precision)
+            text = f"{text}\n\n{describe_runs(self.scheme, plan, machine)}"
         if self.scheme.interruptions is not None:
             text = f"{text}\n\n{describe_interruptions(self.scheme)}"
         return text

@@ -18,6 +18,7 @@ from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import load_scheme
 
 if TYPE_CHECKING:
+    from diamond.compiler.cost.machine import Machine
     from diamond.compiler.program.certify import Certificate
     from diamond.runtime.training.session import Session
 
@@ -59,7 +60,8 @@ def explain(
     Shows the mesh and the role of each axis, the equations of a step, the bytes sent
     over each axis, the memory per device, and parameter and operation counts. If
     `hardware` declares `interruptions`, also shows the cost of losing a host. If it
-    names a `device`, says whether the run fits, and --certify compiles for that device.
+    names a `device`, predicts the time of a step and of the run, and with a `price` its
+    cost. For an accelerator, says whether the run fits, and --certify compiles for it.
 
     Given a diagnostic code such as D021, shows its meaning and how to fix it.
     """
@@ -78,6 +80,7 @@ def explain(
         from diamond.runtime.data.open_scheme import open_present_sites
         from diamond.runtime.failures import wrap_value_errors
         from diamond.runtime.federation.link_bytes import describe_link
+        from diamond.runtime.planning.calibration import find_machine
         from diamond.runtime.training.session import open_session
 
     certify = certify or num_devices is not None
@@ -101,14 +104,15 @@ def explain(
     with source_map.locate_errors():
         num_bytes = targets.count_compiled_bytes(session.program) if device else 0
         certificate = session.certify() if certify else None
+        machine = find_machine(session.scheme, print_note)
         if output_format == "json":
-            report = _build_json_report(session, certificate)
+            report = _build_json_report(session, certificate, machine)
             if device:
                 fits = num_bytes <= ACCELERATORS[device].memory
                 report["device"] = {"name": device, "bytes": num_bytes, "fits": fits}
             print_json(report)
             return
-        click.echo(session.explain())
+        click.echo(session.explain(machine))
         if link := describe_link(session.scheme, session.plan):
             click.echo(f"\n{link}")
     if certificate:
@@ -120,16 +124,21 @@ def explain(
 
 
 def _build_json_report(
-    session: "Session", certificate: "Certificate | None"
+    session: "Session", certificate: "Certificate | None", machine: "Machine | None"
 ) -> dict[str, Any]:
     from diamond.compiler.plan.text import plan_to_data
     from diamond.compiler.program.estimates import add_flops
+    from diamond.compiler.program.explain_runs import serialize_runs
     from diamond.compiler.program.interruptions import serialize_interruptions
     from diamond.runtime.data.sites import SiteDataset
     from diamond.runtime.deprecated import add_old_plan_keys
     from diamond.runtime.federation.link_bytes import estimate_link_bytes
 
-    plan = add_flops(session.plan, session.task, session.data.example_shapes())
+    shapes, is_on_cpu = (
+        session.data.example_shapes(),
+        session.scheme.accelerator is None,
+    )
+    plan = add_flops(session.plan, session.task, shapes, is_on_cpu=is_on_cpu)
     report: dict[str, Any] = {
         "plan": add_old_plan_keys(plan_to_data(plan)),
         "wire_bytes_per_step": session.plan.wire_bytes(),
@@ -141,6 +150,8 @@ def _build_json_report(
                 {"name": n, **x._asdict()} for n, x in link.exchanges.items()
             ],
         }
+    if machine is not None:
+        report |= serialize_runs(session.scheme, plan, machine)
     if session.scheme.interruptions is not None:
         report["interruptions"] = serialize_interruptions(session.scheme)
     if isinstance(session.data, SiteDataset):

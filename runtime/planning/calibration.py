@@ -1,31 +1,87 @@
-"""Finds the speeds of a scheme's `device`: in a table, or by timing this machine."""
+"""Finds the speeds of a scheme's `device`: in a table, or by timing this machine.
 
-import os
-import time
+A measurement is kept in the user's cache directory, under a name that changes with the
+processor, the cores that may be used, the precision and the version of JAX.
+"""
+
+import contextlib
+import dataclasses
+import hashlib
+import json
+import math
+import platform
+from pathlib import Path
 
 import jax
-import jax.numpy as jnp
 
 from diamond.compiler.cost.machine import Machine, look_up_machine
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.hardware import MEASURED
+from diamond.runtime import files
 from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.planning.probes import count_cores, measure_machine
+
+# Raise this when the probes or the formulas change the meaning of a speed.
+_VERSION = 1
+_MAX_FILE_BYTES = 4096
+_RATES = ("memory", "product_flops", "bandwidth", "coding_rate", "core_share")
+# Keeps the figures of one process alike if the cache is read-only.
+_UNSAVED: dict[Path, Machine] = {}
 
 
 def find_machine(scheme: Scheme, note: LogFn = no_log) -> Machine | None:
-    """Returns the speeds of the scheme's `device`, or None if it names none."""
+    """Returns the speeds of the scheme's `device`, or None if it names none.
+
+    `measured` starts JAX's backend, so open any session of several devices first.
+    """
     if scheme.device is None:
         return None
-    if scheme.device != "measured":
-        return look_up_machine(scheme.device, scheme.train.precision)
-    note("measuring this machine")
-    x, seconds = jnp.ones((512, 512)), []
-    for function in jax.jit(jnp.matmul), jax.jit(jnp.add):
-        function(x, x).block_until_ready()
-        start = time.process_time()
-        for _ in range(20):
-            function(x, x).block_until_ready()
-        seconds.append((time.process_time() - start) / 20)
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    bandwidth = 3 * x.nbytes / seconds[1]
-    flops = 2 * 512**3 / seconds[0]
-    return Machine("measured", memory, flops, bandwidth, coding_rate=bandwidth / 40)
+    precision = scheme.train.precision
+    if scheme.device != MEASURED:
+        return look_up_machine(scheme.device, precision)
+    path = find_cache_file(precision)
+    if machine := _read_machine(path) or _UNSAVED.get(path):
+        return machine
+    note(f"timing this machine, which should be idle; delete {path} to do so again")
+    machine = measure_machine(precision)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        data = json.dumps(dataclasses.asdict(machine), indent=1).encode()
+        files.write_atomic(path.parent, path.name, data)
+    except OSError as error:
+        _UNSAVED[path] = machine
+        note(f"the speeds cannot be kept, and will be measured each time: {error}")
+    return machine
+
+
+def find_cache_file(precision: str) -> Path:
+    """Returns the file for the speeds of this machine. It may not exist."""
+    device_kind = jax.local_devices()[0].device_kind
+    facts = _VERSION, _name_processor(), count_cores(), device_kind, jax.__version__
+    digest = hashlib.sha256(repr(facts).encode()).hexdigest()[:12]
+    return files.find_cache_directory() / f"machine-{precision}-{digest}.json"
+
+
+def _name_processor() -> str:
+    with contextlib.suppress(OSError), Path("/proc/cpuinfo").open() as lines:
+        for line in lines:
+            if line.startswith("model name"):
+                return line
+    return f"{platform.machine()} {platform.processor()}"
+
+
+def _read_machine(path: Path) -> Machine | None:
+    """Returns what a file holds, or None if it is missing or damaged."""
+    try:
+        data = json.loads(files.read_regular(path.parent, path.name, _MAX_FILE_BYTES))
+        machine = Machine(**data)
+        is_sound = (
+            data.keys() == dataclasses.asdict(machine).keys()
+            and all(0 < data[name] < math.inf for name in _RATES)
+            and 0 <= machine.step_seconds < math.inf
+            and (machine.name, machine.num_hosts) == (MEASURED, 1)
+            and machine.platform == jax.default_backend()
+        )
+    except (OSError, ValueError, TypeError, RecursionError):
+        return None
+    return machine if is_sound else None

@@ -16,15 +16,17 @@ from typing import Any
 
 import jax
 
+from diamond.compiler.cost.machine import Machine, find_transport
+from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.islands.wire_format import describe_pushes
 from diamond.compiler.passes.run_passes import verify_tensors
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.plan.plan import ON_HOST
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certify import Certificate, CertificateError
 from diamond.compiler.program.estimates import add_activation_memory, add_flops
 from diamond.compiler.program.explain import explain
+from diamond.compiler.program.explain_runs import describe_runs
 from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.program.overlap_plan import (
     can_overlap,
@@ -120,16 +122,20 @@ class Session:
         is_on_cpu = self.scheme.accelerator is None
         return add_activation_memory(self.plan, self.task, shapes, is_on_cpu=is_on_cpu)
 
-    def explain(self) -> str:
-        """Returns the report printed by `diamondc explain`."""
-        shapes = self.data.example_shapes()
-        plan = add_flops(self.estimate_activations(), self.task, shapes)
-        sections = [explain(plan)]
+    def explain(self, machine: Machine | None = None) -> str:
+        """Returns the report of `diamondc explain`, with times if given a machine."""
+        shapes, is_on_cpu = self.data.example_shapes(), self.scheme.accelerator is None
+        plan = self.estimate_activations()
+        plan = add_flops(plan, self.task, shapes, is_on_cpu=is_on_cpu)
+        transport = machine.transport if machine else find_transport(self.scheme)
+        sections = [explain(plan, transport)]
         if self.scheme.accelerator is not None:
-            size = sum(item.bytes for item in plan.memory if item.name != ON_HOST)
+            size = count_peak_bytes(plan)
             sections.append(
                 targets.describe_fit(self.scheme.accelerator, size, "estimated")
             )
+        if machine is not None:
+            sections.append(describe_runs(self.scheme, plan, machine))
         if self.scheme.interruptions is not None:
             sections.append(describe_interruptions(self.scheme))
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:

@@ -72,7 +72,7 @@ def test_the_failure_of_any_host_ends_the_wait():
         "import os, time; exit(1) if os.environ['RANK'] == '1' else time.sleep(600)"
     )
     scheme = scheme_of("ddp", ["mesh.host=2"])
-    with paces._start(scheme, [sys.executable, "-c", script], "2mbit", 30) as (
+    with paces.start_hosts(scheme, [sys.executable, "-c", script], "2mbit", 30) as (
         _,
         lines,
     ):

@@ -74,6 +74,9 @@ def test_json_keys(hold, call_json, copy_release):
     outputs["explain --certify"] = call_json(
         "explain", "tiny.diamond", "--certify", *as_json
     ) | {"plan": None}
+    priced = ("--set", "hardware.device=a100", "--set", "hardware.price=2 USD/h")
+    timed = call_json("explain", "tiny.diamond", *priced, *as_json)
+    outputs["explain with a device"] = {key: timed[key] for key in ("machine", "runs")}
     to_loss = ("--to", "loss=9", "--seeds", "1", "--set", "hardware.device=a100")
     outputs["compare --to"] = call_json("compare", "tiny.diamond", *to_loss, *as_json)
     outputs["explain CODE"] = call_json("explain", "D021", *as_json)

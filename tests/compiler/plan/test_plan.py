@@ -75,4 +75,22 @@ def test_wire_bytes_and_seconds_are_means_over_the_run() -> None:
         exchanges=(exchange,),
     )
     assert plan.wire_bytes() == {"site": 4000 * 2 / 10}
-    assert plan.wire_seconds() == {"site": pytest.approx((4.0 * 1514 / 1448 + 4 * 0.5) * 2 / 10)}
+    assert plan.wire_seconds() == {
+        "site": pytest.approx((4.0 * 1547 / 1448 + 4 * 0.5) * 2 / 10)
+    }
+
+
+@pytest.mark.parametrize("steps", [23, 200])
+def test_optimizer_state_is_not_sent_in_steps_that_reset_it(steps) -> None:
+    state = Message("all-reduce", "f32", 1000, is_optimizer_state=True)
+    inner = replace(_exchange(3, None, 3, 2), messages=(state,))
+    outers = []
+    for start, stop, every in ((0, 150, 3), (0, None, 5), (20, None, 4)):
+        outer = _exchange(start, stop, start, every)
+        rule = Local(every=every, state="reset")
+        agreement = replace(outer.agreement, consistency=rule)
+        outers.append(replace(outer, agreement=agreement, messages=()))
+    axes = (MeshAxis("site", 2),)
+    plan = Plan("a", steps, 8, "fp32", axes=axes, exchanges=(inner, *outers))
+    sent = set(inner.due_steps(steps)).difference(*(x.due_steps(steps) for x in outers))
+    assert plan.wire_bytes()["site"] == pytest.approx(4000 * len(sent) / steps)

@@ -84,8 +84,9 @@ def test_what_can_overlap_says_what_it_hides_and_what_a_twin_holds() -> None:
     plan = program_of(dataclasses.replace(scheme, hardware=(link,))).plan
     text = explain(plan)
     assert text.count("during the next steps") == 1
-    # 34 floats at 1 Mbit/s take 1.088 ms, and three all-reduces have two hops each.
-    assert "hides up to 7.09 ms per step on the link of host" in text
+    # 34 floats at 1 Mbit/s take 1.088 ms, 1.16 with headers, and three
+    # all-reduces have two round trips each.
+    assert "hides up to 13.2 ms per step on the link of host" in text
     _, twin = text.split("memory per twin device, with overlap\n")
     # The residual of a 6 x 5 matrix and a factor of 5; twice the model's 53 floats.
     assert twin.splitlines()[:2] == [

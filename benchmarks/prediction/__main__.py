@@ -1,0 +1,106 @@
+"""Predicts the step times of drawn schemes and links, then measures them. Needs root.
+
+    python -m benchmarks.prediction --seed 1 docs/costs.jsonl
+
+All predictions are written to the file before the first scheme runs. The command then
+measures what the file lacks, and prints the errors.
+"""
+
+import argparse
+import dataclasses
+import json
+import os
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from benchmarks.frontier import footing
+from benchmarks.prediction.draws import Draw, draw_schemes
+from benchmarks.prediction.report import SLOWDOWNS, format_report
+from benchmarks.prediction.timing import CORES, share_cores, time_scheme
+from benchmarks.prediction.witness import watch_cores
+from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.step_time import estimate_step_time
+from diamond.compiler.program.estimates import add_work
+from diamond.dsl.load import load_text
+from diamond.runtime.planning import probes
+from diamond.runtime.training.session import open_session
+
+Record = dict[str, Any]
+
+
+def main() -> None:
+    """Goes on from what the file holds."""
+    parser = argparse.ArgumentParser("python -m benchmarks.prediction")
+    parser.add_argument("file", type=Path, help="of predictions and measurements")
+    parser.add_argument("--seed", type=int, default=1, help="if the file is new")
+    parser.add_argument("--schemes", type=int, default=10, help="if the file is new")
+    parser.add_argument("--at-most", type=int, help="schemes to measure this time")
+    arguments = parser.parse_args()
+    file = arguments.file
+    if not file.exists():
+        _append(file, _predict_all(arguments.seed, arguments.schemes))
+    records = _read(file)
+    done = {r["timed"] for r in records if "timed" in r}
+    todo = [r for r in records if "scheme" in r and r["scheme"] not in done]
+    for record in todo[: arguments.at_most]:
+        timings = time_scheme(record["text"], record["rates"], record["latency"])
+        rows = [timing._asdict() for timing in timings]
+        _append(file, [{"timed": record["scheme"], "timings": rows}])
+    print(format_report(_read(file)))
+
+
+def _predict_all(seed: int, count: int) -> Iterator[Record]:
+    footing.take(0)  # A host has one core.
+    with watch_cores(CORES[:1]) as witness:
+        machine = probes.measure_machine("fp32")
+        now = time.monotonic()
+        speed = witness(now - probes.SECONDS, now)
+    os.sched_setaffinity(0, CORES)
+    yield {"seed": seed, "machine": dataclasses.asdict(machine), "witness": speed}
+    for index, draw in enumerate(draw_schemes(seed, count)):
+        yield {"scheme": index, **draw._asdict(), "predictions": predict(draw, machine)}
+
+
+def predict(draw: Draw, machine: Machine) -> list[Record]:
+    """Returns for each rate the step's parts, and its time at each of `SLOWDOWNS`."""
+    session = open_session(load_text(draw.text)[0], Path(), engine=None)
+    plan = add_work(session.plan, session.task, session.data.example_shapes())
+    [axis] = plan.axes
+    machine = share_cores(machine, axis.size)
+    predictions = []
+    for rate in draw.rates:
+        link = dataclasses.replace(axis, bandwidth=rate, latency=draw.latency)
+        linked = dataclasses.replace(plan, axes=(link,))
+        slowed = [estimate_step_time(linked, _slow(machine, x)) for x in SLOWDOWNS]
+        step = estimate_step_time(linked, machine)
+        predictions.append(step._asdict() | {"slowed": [s.seconds for s in slowed]})
+    return predictions
+
+
+def _slow(machine: Machine, factor: float) -> Machine:
+    return dataclasses.replace(
+        machine,
+        product_flops=machine.product_flops / factor,
+        bandwidth=machine.bandwidth / factor,
+        coding_rate=machine.coding_rate / factor,
+        step_seconds=machine.step_seconds * factor,
+    )
+
+
+def _read(file: Path) -> list[Record]:
+    return [json.loads(line) for line in file.read_text().splitlines()]
+
+
+def _append(file: Path, records: Iterable[Record]) -> None:
+    """Writes all records or none, with five digits of each float."""
+    rounded = json.loads(
+        json.dumps(list(records)), parse_float=lambda text: float(f"{float(text):.5g}")
+    )
+    with file.open("a") as output:
+        output.write("".join(f"{json.dumps(record)}\n" for record in rounded))
+
+
+if __name__ == "__main__":
+    main()

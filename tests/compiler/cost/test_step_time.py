@@ -1,0 +1,173 @@
+"""The parts of a step's time, against figures found by hand."""
+
+from dataclasses import replace
+
+import pytest
+from pytest import approx
+
+from diamond.compiler.cost.codecs import (
+    estimate_coding_seconds,
+    estimate_zero_coding_seconds,
+    find_codec_cost,
+)
+from diamond.compiler.cost.collectives import estimate_link_seconds
+from diamond.compiler.cost.compute import estimate_compute_seconds
+from diamond.compiler.cost.machine import look_up_machine
+from diamond.compiler.cost.overlap import estimate_wait_seconds
+from diamond.compiler.cost.step_time import estimate_step_time
+from diamond.compiler.plan import MeshAxis, Message, StrategyTraffic, Work
+from diamond.dsl import vocabulary as words
+from diamond.dsl.vocabulary.hardware import ACCELERATORS
+from tests.compiler.cost.plans import ALONE, CPU, GPU, HOST, plan_of
+
+FRAMES = 1547 / 1448
+
+
+def test_compute_adds_products_memory_and_starts():
+    work = Work(2000, product_bytes=100, other_bytes=200, tile_bytes=50, elements=400)
+    plan = replace(ALONE, work=replace(work, kernels=1000), optimizer_bytes=800)
+    update = 3 * 400 + 2 * 800
+    cpu = replace(CPU, step_seconds=0.5)
+    moved = 100 + 3 * 200 + update
+    assert estimate_compute_seconds(plan, cpu) == approx(2.5 + (moved + 350) / 1e4)
+    assert estimate_compute_seconds(plan, GPU) == approx(2 + moved / 1e4 + 0.003)
+    averaged = replace(ALONE, average_decay=0.9, precision="fp64")
+    assert estimate_compute_seconds(averaged, CPU) == approx(0.88 + 6 * 800 / 1e4)
+
+
+def test_a_plan_without_its_work_is_refused():
+    with pytest.raises(ValueError, match="add_work"):
+        estimate_step_time(replace(ALONE, work=None), CPU)
+
+
+def test_a_pipeline_idles_in_its_bubble_but_not_in_the_update():
+    stages = MeshAxis("stage", 2, strategy=words.Pipeline("gpipe", microbatches=3))
+    seconds = estimate_compute_seconds(replace(ALONE, axes=(stages,)), GPU)
+    assert seconds == approx(0.88 / 0.75 + 0.12)
+
+
+@pytest.mark.parametrize(
+    ("machine", "seconds"),
+    [
+        (CPU, 4),
+        (replace(CPU, core_share=0.5), 2),
+        (replace(CPU, core_share=0.1), 1),
+        (replace(CPU, num_hosts=2), 8),
+        (GPU, 1),
+    ],
+)
+def test_devices_without_a_link_between_them_share_a_cpu(machine, seconds):
+    plan = replace(ALONE, axes=(HOST, MeshAxis("chip", 4)))
+    assert estimate_compute_seconds(plan, machine) == approx(seconds)
+
+
+@pytest.mark.parametrize("name", ACCELERATORS)
+def test_every_accelerator_is_slower_at_a_higher_precision(name):
+    rates = [look_up_machine(name, p).product_flops for p in ("bf16", "fp32", "fp64")]
+    assert rates[0] > rates[1] >= rates[2] > 0
+
+
+def test_a_row_is_a_share_of_the_data_sheet():
+    machine = look_up_machine("v5e", "fp32")
+    assert machine.product_flops == approx(0.65 * 197e12 / 6)
+    assert (machine.bandwidth, machine.transport) == (approx(0.8 * 819e9), "native")
+
+
+@pytest.mark.parametrize(
+    ("codec", "cost"),
+    [
+        (words.NoCompression(), 0),
+        (words.OneBit(start=5), 0),
+        (words.PowerSgd(rank=4), 0.36 + 4 * 0.12),
+        (words.TileTopK(density=0.0625), 1.65 + (17 + 4 * 3) / 16),
+        (words.TileTopK(density=0.0625, transform="dct"), 4.85 + (17 + 4 * 3) / 16),
+        (object(), 1),
+    ],
+)
+def test_the_cost_of_a_codec_among_four(codec, cost):
+    assert find_codec_cost(codec, 4) == approx(cost)
+
+
+def test_coding_adds_the_codec_and_the_passes_of_the_rule():
+    plan = plan_of(words.Local(every=4), words.Int4())
+    [exchange] = plan.exchanges
+    assert estimate_coding_seconds(plan, exchange, CPU) == approx(0.8 + 16 * 0.04)
+    twice = replace(exchange, route="two_phase")
+    assert estimate_coding_seconds(plan, twice, CPU) == approx(1.0 + 16 * 0.04)
+
+
+def test_zero_encodes_the_gradients_of_all_shards():
+    axis = replace(HOST, strategy=words.Zero(compression=words.Int4()))
+    shard = replace(ALONE.tensors[0], cuts=(("host",), ()))
+    plan = replace(ALONE, axes=(axis,), tensors=(shard,))
+    assert estimate_zero_coding_seconds(plan, axis, CPU) == approx(0.8)
+
+
+def test_a_synchronous_step_waits_for_all_of_its_exchange():
+    step = estimate_step_time(plan_of(), GPU)
+    assert (step.seconds, step.compute) == approx((5.24, 1))
+    assert step.coding == approx({"host": 0.24})
+    assert step.wire == step.exposed == approx({"host": 4})
+
+
+def test_an_axis_without_a_link_is_free_and_has_no_entry():
+    step = estimate_step_time(plan_of(axis=MeshAxis("host", 2)), GPU)
+    assert (step.seconds, step.wire, step.exposed) == (approx(1.24), {}, {})
+
+
+def test_the_collectives_of_a_strategy_are_never_hidden():
+    traffic = StrategyTraffic(
+        "host.zero", "host", (Message("all-gather", "u8", 50),) * 3
+    )
+    plan = replace(ALONE, axes=(HOST,), traffic=(traffic,))
+    assert estimate_step_time(plan, GPU).exposed == approx({"host": 1.5})
+
+
+@pytest.mark.parametrize("machine", [CPU, GPU])
+def test_the_plan_has_the_same_time_on_the_wire(machine):
+    plan = plan_of(words.Local(every=7), axis=replace(HOST, size=4, latency=0.3))
+    wire = estimate_step_time(plan, machine).wire
+    assert wire == plan.wire_seconds(machine.transport)
+    assert wire["host"] == plan.exchange_seconds(plan.exchanges[0], machine.transport)
+
+
+@pytest.mark.parametrize(
+    ("machine", "engine", "is_hidden"),
+    [(CPU, "mesh", True), (GPU, "mesh", False), (GPU, "actors", True)],
+)
+def test_a_delay_hides_the_link_on_twins_and_actors(machine, engine, is_hidden):
+    step = estimate_step_time(plan_of(words.Local(every=10, delay=9)), machine, engine)
+    assert step.wire["host"] >= 0.4
+    assert step.exposed["host"] == (0 if is_hidden else approx(0.4))
+
+
+@pytest.mark.parametrize(
+    ("rule", "round_seconds", "wait"),
+    [
+        (words.Pipelined(), 0.9, 0),
+        (words.Pipelined(delay=3), 2.5, 1.5),
+        (words.Local(every=8, delay=3), 2.5, 0),
+        # The update that applies the mean cannot start before it has arrived.
+        (words.Local(every=8, delay=3), 3, 0.25),
+        (words.Local(every=8, delay=3), 10, 7.25),
+        # Two rounds are in flight, and the link is busy all the time.
+        (words.Local(every=8, fragments=4, delay=3), 10, 8),
+    ],
+)
+def test_the_wait_for_a_late_mean_at_a_step_of_one_second(rule, round_seconds, wait):
+    [exchange] = plan_of(rule).exchanges
+    assert estimate_wait_seconds(exchange, round_seconds, 1.0, 0.25) == approx(wait)
+
+
+def test_an_overlapped_step_takes_as_long_as_its_slowest_chain():
+    step = estimate_step_time(plan_of(words.Pipelined()), CPU)
+    assert step.seconds == approx(4 * FRAMES + 0.24)
+
+
+def test_a_coordinator_takes_one_trip_for_each_kind():
+    axis = replace(HOST, size=4, latency=0.5)
+    plan = replace(ALONE, axes=(axis,))
+    sums = [(Message("all-reduce", "f32", 100), 0.5)] * 2
+    gather = (Message("all-gather", "u8", 100), 0.5)
+    seconds = estimate_link_seconds(plan, axis, [*sums, gather], GPU, "actors")
+    assert seconds == approx(0.5 * (FRAMES * (4 + 4 + 3) + 2 * 1.0))
