@@ -28,6 +28,7 @@ from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.roles import get_partition, iter_strategies
 from diamond.runtime.planning.priors_table import (
     LEAST_EXCESS,
+    MAX_RATIO,
     MEMBERS,
     Estimate,
     Table,
@@ -91,7 +92,8 @@ def estimate_penalty(scheme: Scheme, *, skips_unknown: bool = False) -> Penalty 
     Args:
         scheme: A legal scheme.
         skips_unknown: Whether a topology, rule or codec like which nothing was measured
-            counts as free, so that the others can still be compared.
+            counts as free, so that the others can still be compared. It then only
+            raises the upper limit.
 
     Returns:
         None if there is such a part, unless it is skipped.
@@ -125,6 +127,8 @@ def estimate_penalty(scheme: Scheme, *, skips_unknown: bool = False) -> Penalty 
         basis += ", extrapolated"
     low = max(excess - _find_spread(excess, doubts), -NOISE)
     high = excess + _find_spread(excess, doubts + skew)
+    if len(known) < len(parts):
+        high = max(high, math.log(MAX_RATIO))
     return Penalty(math.exp(excess), math.exp(low), math.exp(high), basis)
 
 

@@ -34,7 +34,7 @@ from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.traits import get_exchange_period
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.planning.priors import EXACT, Penalty, iter_lossy_exchanges
+from diamond.runtime.planning.priors import EXACT, NOISE, Penalty, iter_lossy_exchanges
 from diamond.runtime.planning.priors_table import LEAST_EXCESS, MAX_RATIO
 from diamond.runtime.planning.step_ratio import (
     Goal,
@@ -43,6 +43,7 @@ from diamond.runtime.planning.step_ratio import (
     measure_ratio,
 )
 from diamond.runtime.tasks.optimizers import build_schedule
+from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.session import open_session
 
 MAX_MEMBERS = 8
@@ -65,7 +66,7 @@ def measure_penalties(
     Args:
         schemes: Legal schemes that differ only in how they are distributed.
         root: Directory against which their paths are resolved.
-        seeds: Runs of each. The spread is their range.
+        seeds: Runs of each. The spread covers their range.
         note: Receives a line for each run.
 
     Raises:
@@ -226,7 +227,9 @@ def _choose_steps(schemes: Sequence[Scheme]) -> int:
 
 def _count_parameters(baseline: Scheme, root: Path) -> int:
     """Returns the size of a copy's model, and refuses one that would train slowly."""
-    size = open_session(baseline, root, engine=None).plan.num_parameters
+    # The weights that an adapter leaves frozen are variables, and take time as well.
+    state = trace_model_state(open_session(baseline, root, engine=None).task)
+    size = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(state))
     if size > MAX_PARAMETERS:
         raise InvalidSchemeError(
             f"--measure trains at most {MAX_PARAMETERS:,} parameters, and this model "
@@ -255,4 +258,6 @@ def _summarize(ratios: Sequence[float], scheme: Scheme, copy: Scheme) -> Penalty
     )
     if kept < own:
         basis += f", {kept} of {own} members"
-    return Penalty(factor, min(ratios), max(*ratios, factor), basis)
+    # The range of one or two seeds says little.
+    low, high = min(*ratios, factor / (1 + NOISE)), max(*ratios, factor * (1 + NOISE))
+    return Penalty(factor, low, high, basis)

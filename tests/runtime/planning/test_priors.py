@@ -129,7 +129,8 @@ def test_skewed_data_raises_only_the_upper_limit():
 )
 def test_what_was_never_measured_is_unknown(clauses):
     assert estimate(clauses) is None
-    assert "never measured" in estimate(clauses, skips_unknown=True).basis
+    partial = estimate(clauses, skips_unknown=True)
+    assert "never measured" in partial.basis and partial.high > 3
 
 
 def test_an_unknown_part_leaves_the_others_comparable():

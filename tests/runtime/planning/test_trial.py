@@ -73,7 +73,7 @@ def test_penalties_are_measured_in_steps():
         schemes, Path(), seeds=2, note=notes.append
     )
     assert (exact, stuck) == (EXACT, None)
-    assert same.low == pytest.approx(1, abs=0.01) and 1 < same.factor < 1.02
+    assert 0.95 < same.low < 1 < same.factor < 1.02
     # Less than twice: the warm-up takes as long at either rate.
     assert 1.6 < half.low < half.factor < half.high < 2
     assert sum("does not reach" in note for note in notes) == 1
