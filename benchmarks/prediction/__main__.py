@@ -18,7 +18,7 @@ from typing import Any
 from benchmarks.frontier import footing
 from benchmarks.prediction.draws import Draw, draw_schemes
 from benchmarks.prediction.report import SLOWDOWNS, format_report
-from benchmarks.prediction.timing import CORES, share_cores, time_scheme
+from benchmarks.prediction.timing import CORES, RELAY_SECONDS, share_cores, time_scheme
 from benchmarks.prediction.witness import watch_cores
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.step_time import estimate_step_time
@@ -69,9 +69,9 @@ def predict(draw: Draw, machine: Machine) -> list[Record]:
     plan = add_work(session.plan, session.task, session.data.example_shapes())
     [axis] = plan.axes
     machine = share_cores(machine, axis.size)
-    predictions = []
+    predictions, latency = [], draw.latency + RELAY_SECONDS
     for rate in draw.rates:
-        link = dataclasses.replace(axis, bandwidth=rate, latency=draw.latency)
+        link = dataclasses.replace(axis, bandwidth=rate, latency=latency)
         linked = dataclasses.replace(plan, axes=(link,))
         slowed = [estimate_step_time(linked, _slow(machine, x)) for x in SLOWDOWNS]
         step = estimate_step_time(linked, machine)

@@ -4,14 +4,13 @@ Each kind of scheme in `_KINDS` is drawn once before any is drawn again, and eac
 meets a fast, a middling and a slow link. Nothing here consults the cost model.
 """
 
-import math
 import random
 from collections.abc import Callable
 from typing import NamedTuple
 
-# The ranges of a scheme's three rates, in bits a second.
-RATES = ((16e6, 40e6), (5e6, 12e6), (1.2e6, 4e6))
-LATENCIES = (0.002, 0.008, 0.012, 0.02, 0.04)
+# In bits a second. The thread that delays frames falls behind above the total rate.
+MIN_RATE, MAX_TOTAL_RATE = 1.2e6, 40e6
+MIN_LATENCY, MAX_LATENCY = 0.002, 0.04
 _QUANTIZERS = ("cast(to = bf16)", "int8", "int4", "sign", "qsgd(bits = 4)")
 _SPARSE = (
     "topk(density = 2 %)",
@@ -43,11 +42,11 @@ def _replicate(consistency: str, compression: str) -> str:
 
 
 def _draw_local(rng: random.Random) -> str:
-    return f"local(every = {rng.choice((8, 16, 24))})"
+    return f"local(every = {rng.choice((12, 16, 24))})"
 
 
 def _draw_delayed(rng: random.Random) -> str:
-    every = rng.choice((4, 8, 12))
+    every = rng.choice((6, 12, 16))
     delay = rng.choice((every // 2, every - 1))
     return f"local(every = {every}, delay = {delay}, progress = keep)"
 
@@ -77,8 +76,8 @@ def draw_schemes(seed: int, count: int) -> list[Draw]:
 
 
 def _draw_scheme(rng: random.Random, block: str) -> Draw:
-    is_sharded = block.startswith("parallelism")
-    num_hosts = rng.choice((2, 4) if is_sharded else (2, 2, 3, 4))
+    # Three hosts would have unequal shares of two cores, which no scheme can declare.
+    num_hosts = rng.choice((2, 2, 4))
     layers, width = rng.choice(((1, 80), (1, 112), (1, 144), (2, 72), (2, 88), (3, 64)))
     context, examples = rng.choice(((48, 16), (64, 8), (96, 4), (96, 12), (128, 6)))
     optimizer = rng.choice(("adamw", "adamw", "adamw", "muon"))
@@ -91,10 +90,9 @@ train {{ optimizer = {optimizer}(lr = 1e-3); steps = 2400 }}
 mesh {{ host = {num_hosts} }}
 {block}
 """
-    rates = [
-        round(math.exp(rng.uniform(math.log(low), math.log(high))), -5)
-        for low, high in RATES
-    ]
+    ratio = (MAX_TOTAL_RATE / num_hosts / MIN_RATE) ** (1 / 3)
+    rates = [round(MIN_RATE * ratio ** (i + rng.random()), -4) for i in (2, 1, 0)]
+    latency = round(MIN_LATENCY * (MAX_LATENCY / MIN_LATENCY) ** rng.random(), 4)
     what = block[block.index("{") + 2 : -2].removesuffix(" over host")
     what = what.replace("consistency = ", "").replace("; compression =", ",")
-    return Draw(f"{num_hosts} hosts, {what}", text, rates, rng.choice(LATENCIES))
+    return Draw(f"{num_hosts} hosts, {what}", text, rates, latency)

@@ -21,6 +21,8 @@ from diamond.dsl.load import load_text
 SECONDS, MIN_PERIODS, LONG = 5.0, 4, 12.0
 # TCP is given this long to find a new rate, and at least a period.
 SETTLING = 1.5
+# What the threads that delay the frames add to a latency, by the smallest collectives.
+RELAY_SECONDS = 0.0008
 CORES = sorted(os.sched_getaffinity(0))
 
 

@@ -7,9 +7,14 @@ the link's, and the loop from sending a mean over applying it to sending the nex
 
 import math
 
+from diamond.compiler.cost.compute import find_slowdown
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.plan import Exchange, Plan
 from diamond.dsl.vocabulary import Local, Pipelined
+
+# The host copies each tensor to its twin and back. That takes about this share of the
+# time in which it starts a step.
+_COPY_SHARE = 0.4
 
 
 def is_overlapped(
@@ -27,6 +32,12 @@ def is_overlapped(
     # A mesh overlaps on twin devices, which only CPUs have.
     is_partitioned = any(traffic.by_partitioner for traffic in plan.traffic)
     return machine.platform == "cpu" and not is_partitioned
+
+
+def estimate_twin_seconds(plan: Plan, exchange: Exchange, machine: Machine) -> float:
+    """Returns the host's time to move a round's tensors to the twins and back."""
+    seconds = len(exchange.leaves) * _COPY_SHARE * machine.step_seconds
+    return seconds * find_slowdown(plan, machine)
 
 
 def estimate_wait_seconds(

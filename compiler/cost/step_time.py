@@ -12,7 +12,11 @@ from diamond.compiler.cost.compute import (
     estimate_update_seconds,
 )
 from diamond.compiler.cost.machine import Engine, Machine
-from diamond.compiler.cost.overlap import estimate_wait_seconds, is_overlapped
+from diamond.compiler.cost.overlap import (
+    estimate_twin_seconds,
+    estimate_wait_seconds,
+    is_overlapped,
+)
 from diamond.compiler.plan import Plan
 
 
@@ -60,12 +64,16 @@ def estimate_step_time(
         if not rounds_per_step:
             continue
         round_coding = estimate_coding_seconds(plan, exchange, machine)
+        is_hidden = is_overlapped(plan, exchange, machine, engine)
+        # A run in one process has no twins, and nothing to hide.
+        if is_hidden and engine == "mesh" and plan.axis(name).bandwidth:
+            round_coding += estimate_twin_seconds(plan, exchange, machine)
         coding[name] += rounds_per_step * round_coding
         for axis in links:
             rates = plan.iter_exchange_rates(exchange, axis)
             seconds = estimate_link_seconds(plan, axis, rates, machine, engine)
             wire[axis.name] += seconds
-            if axis.name == name and is_overlapped(plan, exchange, machine, engine):
+            if axis.name == name and is_hidden:
                 round_seconds = seconds / rounds_per_step + round_coding
                 overlapped.append((exchange, rounds_per_step, round_seconds))
             else:
