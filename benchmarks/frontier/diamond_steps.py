@@ -46,9 +46,9 @@ def main() -> None:
     session = open_session(scheme, arguments.file.parent, peers=peers)
 
     opened = time.monotonic()
-    _share_cache(peers)
+    share_cache(peers)
     state = session.program.init(jax.random.key(scheme.train.seed))
-    _compile_steps(session)
+    compile_steps(session)
     jax.block_until_ready(state)
     peers.all_gather(None)
 
@@ -65,7 +65,7 @@ def main() -> None:
     peers.all_gather(None)
 
 
-def _share_cache(peers: Peers) -> None:
+def share_cache(peers: Peers) -> None:
     """Lets all hosts read what the first has compiled, in this run or an earlier one.
 
     Only the first process writes to JAX's persistent cache. On CPUs, the key has a
@@ -80,7 +80,7 @@ def _share_cache(peers: Peers) -> None:
     cache_key._hash_accelerator_config = lambda digest, _: digest.update(first)
 
 
-def _compile_steps(session: Session) -> None:
+def compile_steps(session: Session) -> None:
     """Compiles every kind of step, the first host one ahead of the others."""
     is_first = session.peers.rank == 0
     for due in list_step_variants(session.plan):

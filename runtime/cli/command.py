@@ -63,6 +63,7 @@ class LazyGroup(click.Group):
         "join",
         "launch",
         "new",
+        "plan",
         "plot",
         "predict",
         "replay",

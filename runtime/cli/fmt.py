@@ -69,8 +69,7 @@ def fmt(files: tuple[str, ...], check: bool, diff: bool) -> int:
         elif check:
             click.echo(f"would reformat {source.name}")
         else:
-            # Resolve symlinks so that the rename replaces the target, not the link.
-            _write_atomically(Path(source.name).resolve(), text)
+            rewrite_file(Path(source.name), text)
     verb = "would be reformatted" if is_dry_run else "reformatted"
     counts = {verb: num_changed, "unchanged": num_unchanged}
     summary = [f"{format_count(n, 'file')} {state}" for state, n in counts.items() if n]
@@ -98,8 +97,9 @@ def _format_diff(source: Source, text: str) -> str:
     return "".join(line if line.endswith("\n") else line + no_newline for line in lines)
 
 
-def _write_atomically(path: Path, text: str) -> None:
+def rewrite_file(path: Path, text: str) -> None:
     """Replaces a file atomically, so that a crash leaves the old or the new text."""
+    path = path.resolve()  # The rename must replace a link's target, not the link.
     remove_partials(path.parent)
     with open_atomic(path) as file:
         file.write(text.encode())

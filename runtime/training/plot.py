@@ -139,7 +139,7 @@ def _plot_panels(
         key = ", ".join(kind for kind, is_drawn in kinds.items() if is_drawn)
         subplots[0].set_ylabel(f"{metric} ({key})", parse_math=False)
         _add_legend(figure, curves)
-        _save_figure(figure, path)
+        save_figure(figure, path)
 
 
 def _add_legend(figure: Figure, curves: Sequence[Curve]) -> None:
@@ -233,10 +233,11 @@ def plot_bars(
         ax.margins(x=0.12)  # for the numbers beside the bars
         ax.xaxis.set_major_formatter(EngFormatter(unit))
         ax.set_xlabel(label, parse_math=False)
-        _save_figure(figure, path)
+        save_figure(figure, path)
 
 
-def _save_figure(figure: Figure, path: Path) -> None:
+def save_figure(figure: Figure, path: Path) -> None:
+    """Saves a figure in the format that the suffix names, or raises a `SetupError`."""
     try:
         figure.savefig(path)
     except (OSError, ValueError) as error:  # ValueError: an unknown suffix

@@ -1,0 +1,69 @@
+"""Derives the plan of a scheme from that of a similar one, without tracing the model.
+
+A planner prices hundreds of schemes that differ only in how their replicas agree. The
+`*_key` functions say which schemes are similar enough for each shortcut.
+"""
+
+from collections.abc import Hashable
+from dataclasses import replace
+
+from diamond.compiler.passes.begin_plan import begin_plan, make_mesh_axes
+from diamond.compiler.passes.place_exchanges import place_exchanges
+from diamond.compiler.passes.run_passes import run_passes
+from diamond.compiler.passes.write_equations import write_equations
+from diamond.compiler.plan import Plan
+from diamond.dsl.vocabulary import Local, ParameterServer, Replicas, Scheme
+
+
+def make_layout_key(scheme: Scheme) -> Hashable:
+    """Returns what the traced shapes depend on, of parallelism and replicas."""
+    # A server lays out its shards to suit the codec.
+    servers = tuple(
+        block
+        for block in scheme.replicas
+        if isinstance(block.centralization, ParameterServer)
+    )
+    return make_mesh_axes(scheme), servers
+
+
+def make_message_key(scheme: Scheme) -> Hashable:
+    """Returns what the messages and the memory depend on: all but a round's timing."""
+    return make_layout_key(scheme), tuple(map(_drop_timing, scheme.replicas))
+
+
+def _drop_timing(block: Replicas) -> Hashable:
+    rule = block.consistency
+    if not isinstance(rule, Local):
+        return block
+    settings = vars(rule) | {"every": None, "delay": rule.delay > 0}
+    return tuple((vars(block) | {"consistency": tuple(settings.items())}).items())
+
+
+def replan_exchanges(plan: Plan, scheme: Scheme) -> Plan:
+    """Returns the plan of `scheme`, given one whose scheme has the same layout key.
+
+    Raises:
+        LegalityError: If the exchanges do not match the model's tensors.
+    """
+    return run_passes(scheme, _take_agreements(plan, scheme))
+
+
+def retime_exchanges(plan: Plan, scheme: Scheme) -> Plan:
+    """Returns the plan of `scheme`, given one whose scheme has the same message key."""
+    placed = place_exchanges(_take_agreements(plan, scheme))
+    exchanges = tuple(
+        replace(
+            new,
+            cycle=old.cycle,
+            route=old.route,
+            reason=old.reason,
+            messages=old.messages,
+        )
+        for old, new in zip(plan.exchanges, placed.exchanges, strict=True)
+    )
+    return write_equations(replace(placed, exchanges=exchanges, memory=plan.memory))
+
+
+def _take_agreements(plan: Plan, scheme: Scheme) -> Plan:
+    agreements = begin_plan(scheme, plan.batch).agreements
+    return replace(plan, agreements=agreements, exchanges=(), memory=(), equations=())

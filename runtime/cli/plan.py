@@ -1,0 +1,212 @@
+"""`diamondc plan`: chooses a value for each `auto` of a `.diamond` file.
+
+The search is in `runtime.planning`. This module has the options, and writes the file.
+"""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from diamond.dsl.diagnostics.source import Source
+from diamond.runtime.cli import options
+from diamond.runtime.cli.fmt import rewrite_file
+from diamond.runtime.cli.gc_freeze import freeze_imports
+from diamond.runtime.cli.output import print_json, print_note
+from diamond.runtime.cli.plot import require_matplotlib
+from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.failures import InvalidSchemeError, SetupError
+
+if TYPE_CHECKING:
+    from diamond.compiler.cost.machine import Engine
+    from diamond.runtime.planning.goals import Goal, Objective
+    from diamond.runtime.planning.report import Row
+    from diamond.runtime.planning.search import Search
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc plan my.diamond",
+        'diamondc plan my.diamond --for money --budget "12 h" --write',
+        'diamondc plan my.diamond --set "hardware.site=10 Mbit/s, 40 ms"',
+        "diamondc plan my.diamond --measure --plot plan.png",
+    )
+)
+@options.scheme_file
+@click.option(
+    "--for",
+    "objective",
+    type=click.Choice(["time", "money", "memory"]),
+    default="time",
+    show_default=True,
+    help="What to minimize. Money needs a `price` or `spot` in `hardware`.",
+)
+@click.option(
+    "--budget",
+    "budgets",
+    metavar="LIMIT",
+    multiple=True,
+    help='A limit for the run, such as "500 USD", "12 h" or each of them.',
+)
+@click.option(
+    "--engine",
+    type=click.Choice(["mesh", "actors"]),
+    help="Plan only for this engine; by default, for the better one.",
+)
+@click.option("--write", is_flag=True, help="Put the choice into the file.")
+@click.option(
+    "--measure",
+    is_flag=True,
+    help="Train the leading candidates on a small copy of the model, to learn their "
+    "steps to the loss. Takes minutes.",
+)
+@click.option(
+    "--seeds",
+    "num_seeds",
+    type=click.IntRange(min=1),
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Trainings of each candidate under --measure.",
+)
+@click.option(
+    "--plot",
+    "plot_path",
+    type=options.LocalPath(dir_okay=False),
+    metavar="FILE",
+    help="Also plot the candidates' time against the bandwidth: .png, .pdf or .svg.",
+)
+@options.overrides
+@plugins
+@options.output_format
+def plan(
+    file: str,
+    objective: "Objective",
+    budgets: tuple[str, ...],
+    engine: "Engine | None",
+    write: bool,
+    measure: bool,
+    num_seeds: int,
+    plot_path: Path | None,
+    overrides: tuple[str, ...],
+    output_format: str,
+) -> None:
+    """Choose a value for each `auto` of a scheme.
+
+    Ranks layouts, consistency rules and codecs by what it takes to reach the loss that
+    synchronous training has after train.steps, and says why the alternatives lose. It
+    needs the `link` of each open axis, but no devices. All figures are estimates.
+
+    If nothing fits the memory or the budget, it shows what comes closest, writes
+    nothing, and exits with 1.
+    """
+    from diamond.dsl import holes
+    from diamond.dsl.syntax.source_file import read_source
+
+    source, root = read_source(file), Path(file).parent
+    # Before the slow import of JAX, so that errors in the file appear immediately.
+    holes.check_fillable(source, overrides)
+    if write:
+        holes.check_writable(source, overrides)
+    if plot_path:
+        with require_matplotlib():
+            from diamond.runtime.cli.chart_files import check_chart_path
+        plot_path = check_chart_path(plot_path, "plan")
+    with freeze_imports():
+        from diamond.runtime.planning import planner, report
+
+    goal = _make_goal(objective, budgets)._replace(engine=engine)
+    search = planner.search_file(source, overrides, root, goal, print_note)
+    if measure:
+        planner.measure_best(search, root, num_seeds, print_note)
+    rows = report.list_rows(search)
+    if output_format == "json":
+        print_json(report.serialize_report(search, rows))
+    else:
+        click.echo(report.format_report(search, rows))
+    if plot_path:
+        _plot(search, rows, plot_path)
+    if failure := report.describe_failure(search, rows[0]):
+        raise InvalidSchemeError(failure)
+    if not search.decisions:
+        print_note(f"{file} has no `auto`, so there was nothing to choose")
+        return
+    if write:
+        _write_choice(source, overrides, rows[0])
+    print_note("\n".join(_iter_next_steps(source, overrides, rows[0], write)))
+
+
+def _make_goal(objective: "Objective", budgets: Sequence[str]) -> "Goal":
+    from diamond.runtime.planning.goals import Goal
+
+    goal = Goal(objective)
+    for text in budgets:
+        try:
+            goal = goal.with_budget(text)
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--budget") from None
+    return goal
+
+
+def _plot(search: "Search", rows: "Sequence[Row]", path: Path) -> None:
+    """Plots the rows over the outermost open axis, or else the outermost link."""
+    from diamond.runtime.planning.chart import plot_bandwidths
+
+    linked = [axis for axis in rows[0].candidate.plan.axes if axis.bandwidth]
+    if not linked:
+        raise SetupError("--plot varies a link's bandwidth, but `hardware` has no link")
+    names = {decision.axis for decision in search.decisions}
+    axis = next((axis for axis in linked if axis.name in names), linked[0])
+    candidates = {tuple(row.candidate.values.items()): row.candidate for row in rows}
+    plot_bandwidths(search, list(candidates.values()), axis, path)
+
+
+def _write_choice(source: Source, overrides: Sequence[str], row: "Row") -> None:
+    from diamond.dsl.holes import fill_holes
+    from diamond.dsl.syntax.source_file import read_source, restore_encoding
+
+    if read_source(source.name).text != source.text:
+        raise SetupError(
+            f"{source.name} has changed since planning began, and is left as it is: "
+            "plan again"
+        )
+    text = fill_holes(source, row.candidate.values, overrides)
+    rewrite_file(Path(source.name), restore_encoding(source.name, text))
+
+
+def _iter_next_steps(
+    source: Source, overrides: Sequence[str], row: "Row", is_written: bool
+) -> Iterator[str]:
+    """Yields the command that trains the choice, and what to know about it."""
+    from diamond.dsl.holes import list_overrides
+    from diamond.runtime.planning.report import count_steps
+
+    candidate = row.candidate
+    if not is_written:
+        overrides = list_overrides(source, overrides, candidate.values)
+    steps = count_steps(candidate)
+    if steps is not None and steps != candidate.plan.steps:
+        overrides = [*overrides, f"train.steps={steps}"]
+    words = ["diamondc", "run", source.name]
+    if row.run.engine == "actors":
+        hosts = str(candidate.scheme.mesh[0].size)
+        words = [
+            "diamondc",
+            "launch",
+            source.name,
+            "--engine",
+            "actors",
+            "--hosts",
+            hosts,
+        ]
+    words += [word for override in overrides for word in ("--set", override)]
+    yield ""
+    if is_written:
+        yield f"wrote the first into {source.name}. To train it to that loss:"
+    else:
+        yield "--write puts the first into the file. To train it to that loss as it is:"
+    yield f"  {shlex.join(words)}"
+    if candidate.scheme.accelerator is not None:
+        yield "`diamondc explain --certify` compiles it, and tells whether it fits"

@@ -1,0 +1,176 @@
+"""Turns values for a file's holes into a scheme with its predicted costs."""
+
+import math
+from collections.abc import Hashable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.memory import count_peak_bytes
+from diamond.compiler.cost.money import RunCost, estimate_runs
+from diamond.compiler.passes import replan
+from diamond.compiler.plan import Plan
+from diamond.compiler.program.estimates import add_activation_memory, add_work
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.holes import load_filled
+from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.open import convert_epochs
+from diamond.runtime.data.open_scheme import open_present_sites
+from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
+from diamond.runtime.planning.decisions import Values
+from diamond.runtime.planning.priors import Penalty, estimate_penalty
+from diamond.runtime.training.session import Session, open_session
+
+# The estimate of a step's memory can be a tenth below what XLA allocates.
+USABLE_MEMORY = 0.9
+
+
+class Candidate(NamedTuple):
+    """A legal way to fill the holes.
+
+    Attributes:
+        values: What is in the holes.
+        scheme: The scheme that results.
+        plan: Its plan.
+        penalty: Its steps to the loss of synchronous training, or None if a
+            measurement left it out, or did not reach that loss.
+        runs: The cost of those steps on each engine and at each tariff.
+        memory: Bytes on a device: a lower bound unless `has_activations`.
+        has_activations: Whether `memory` includes them, which takes long to trace.
+    """
+
+    values: Values
+    scheme: Scheme
+    plan: Plan
+    penalty: Penalty | None
+    runs: Sequence[RunCost]
+    memory: int
+    has_activations: bool = False
+
+
+class Rejection(NamedTuple):
+    """Values that give no valid scheme, and the error that says why."""
+
+    values: Values
+    error: SchemeError | InvalidSchemeError
+
+    @property
+    def reason(self) -> str:
+        """The first error, in one line."""
+        if isinstance(self.error, InvalidSchemeError):
+            return str(self.error).splitlines()[0]
+        return next(d.message for d in self.error.diagnostics if d.severity == "error")
+
+
+class Pricer:
+    """Prices the candidates of one file, and traces what they share only once.
+
+    Args:
+        source: The file.
+        overrides: As after `--set`.
+        root: Directory against which paths in the scheme are resolved.
+        machine: The speeds and the memory of a device.
+        engine: The only engine to price, or None for each that can run a scheme.
+        note: Receives messages about slow work.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        overrides: Sequence[str],
+        root: Path,
+        machine: Machine,
+        engine: Engine | None = None,
+        note: LogFn = no_log,
+    ) -> None:
+        self.machine, self._engine = machine, engine
+        self._source, self._overrides = source, overrides
+        self._root, self._note = root, note
+        self._layouts: dict[Hashable, tuple[Session, Plan]] = {}
+        self._routed: dict[Hashable, Plan] = {}
+        self._peaks: dict[Hashable, int] = {}
+
+    def price(self, values: Values) -> Candidate | Rejection:
+        """Returns the costs of the scheme with these values, or why there is none."""
+        try:
+            scheme, _, source_map = load_filled(self._source, self._overrides, values)
+            with source_map.locate_errors(), wrap_value_errors():
+                scheme, plan = self._plan(scheme)
+        except (SchemeError, InvalidSchemeError) as error:
+            return Rejection(values, error)
+        candidate = Candidate(values, scheme, plan, None, (), count_peak_bytes(plan))
+        penalty = estimate_penalty(scheme, skips_unknown=True)
+        candidate = self.reprice(candidate, penalty)
+        if not candidate.runs:
+            message = f"`--engine {self._engine}` cannot run this scheme: omit it"
+            return Rejection(values, InvalidSchemeError(message))
+        return candidate
+
+    def reprice(self, candidate: Candidate, penalty: Penalty | None) -> Candidate:
+        """Returns a candidate with another penalty. An unknown one counts as 1."""
+        scheme, plan = candidate.scheme, candidate.plan
+        steps = plan.steps * (penalty.factor if penalty else 1)
+        runs = estimate_runs(scheme, plan, self.machine, steps)
+        runs = [run for run in runs if self._engine in (None, run.engine)]
+        return candidate._replace(penalty=penalty, runs=runs)
+
+    def add_activations(self, candidate: Candidate) -> Candidate:
+        """Returns a candidate whose memory is that of a whole step."""
+        key = replan.make_message_key(candidate.scheme)
+        if key not in self._peaks:
+            session, _ = self._layouts[replan.make_layout_key(candidate.scheme)]
+            plan = add_activation_memory(
+                candidate.plan,
+                session.task,
+                session.data.example_shapes(),
+                is_on_cpu=self.machine.platform == "cpu",
+            )
+            self._peaks[key] = count_peak_bytes(plan)
+        return candidate._replace(memory=self._peaks[key], has_activations=True)
+
+    @property
+    def usable_memory(self) -> int:
+        """The largest estimate that is taken to fit on a device."""
+        return math.floor(USABLE_MEMORY * self.machine.memory)
+
+    def _plan(self, scheme: Scheme) -> tuple[Scheme, Plan]:
+        """Returns a scheme with its epochs as steps, and its plan."""
+        layout = replan.make_layout_key(scheme)
+        is_new = layout not in self._layouts
+        if is_new:
+            self._layouts[layout] = self._trace(scheme)
+        session, plan = self._layouts[layout]
+        scheme = convert_epochs(scheme, session.data)
+        key = replan.make_message_key(scheme)
+        if key in self._routed:
+            return scheme, replan.retime_exchanges(self._routed[key], scheme)
+        self._routed[key] = plan if is_new else replan.replan_exchanges(plan, scheme)
+        return scheme, self._routed[key]
+
+    def _trace(self, scheme: Scheme) -> tuple[Session, Plan]:
+        # The data's warnings are the same for every layout.
+        note = no_log if self._layouts else self._note
+        session = open_session(
+            scheme,
+            self._root,
+            engine=None,
+            # In federated training, this machine may have the files of only some sites.
+            user_data=open_present_sites(scheme, self._root, note),
+            note=note,
+        )
+        is_on_cpu = self.machine.platform == "cpu"
+        shapes = session.data.example_shapes()
+        plan = add_work(session.plan, session.task, shapes, is_on_cpu=is_on_cpu)
+        return session, plan
+
+    def price_at(self, candidate: Candidate, axis: str, bandwidth: float) -> Candidate:
+        """Returns a candidate as it would be with another bandwidth over an axis."""
+        axes = tuple(
+            replace(each, bandwidth=bandwidth) if each.name == axis else each
+            for each in candidate.plan.axes
+        )
+        moved = candidate._replace(plan=replace(candidate.plan, axes=axes))
+        return self.reprice(moved, candidate.penalty)

@@ -1,0 +1,55 @@
+"""Draws the candidates' time to the loss against the bandwidth of a link.
+
+Import this module lazily, since matplotlib is an optional dependency.
+"""
+
+import textwrap
+from collections.abc import Sequence
+from pathlib import Path
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter, FuncFormatter, NullFormatter
+
+from diamond.compiler.plan import MeshAxis
+from diamond.dsl.diagnostics.wording import format_seconds
+from diamond.runtime.planning.candidates import Candidate
+from diamond.runtime.planning.decisions import describe_values
+from diamond.runtime.planning.search import Search
+from diamond.runtime.training.plot import COLOURS, STYLE, save_figure
+
+# From a hundredth of the declared bandwidth to a thousand times as much.
+FACTORS = np.logspace(-2, 3, 41)
+
+
+def plot_bandwidths(
+    search: Search, candidates: Sequence[Candidate], axis: MeshAxis, path: Path
+) -> None:
+    """Saves a curve for each candidate, over an axis that declares a link.
+
+    Raises:
+        SetupError: If saving fails.
+    """
+    assert axis.bandwidth
+    bandwidths = axis.bandwidth * FACTORS
+    with mpl.rc_context(STYLE):
+        # A size by which `cli.chart_files` knows a chart that it may replace.
+        figure = Figure(figsize=(12.6, 4), dpi=200, layout="constrained")
+        ax = figure.subplots()
+        for candidate, colour in zip(candidates, COLOURS, strict=False):
+            moved = (
+                search.pricer.price_at(candidate, axis.name, x) for x in bandwidths
+            )
+            what = "; ".join(describe_values(search.decisions, candidate.values))
+            label = textwrap.fill(what or "as written", 70)
+            seconds = [search.get_run(each).seconds for each in moved]
+            ax.loglog(bandwidths, seconds, color=colour, label=label)
+        ax.axvline(axis.bandwidth, color="#888888", linestyle=":", label="declared")
+        ax.xaxis.set_major_formatter(EngFormatter("bit/s"))
+        ax.yaxis.set_major_formatter(FuncFormatter(lambda x, _: format_seconds(x)))
+        ax.yaxis.set_minor_formatter(NullFormatter())
+        ax.set_xlabel(f"bandwidth of the link of {axis.name}", parse_math=False)
+        ax.set_ylabel("time to the loss, estimated")
+        figure.legend(loc="outside right upper", frameon=False, fontsize=8)
+        save_figure(figure, path)

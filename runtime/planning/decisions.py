@@ -1,0 +1,147 @@
+"""Groups the holes of a file into decisions, and lists the options of each.
+
+The holes of one axis's exchange are decided together, since a codec that pays off at
+every step is a waste once rounds are rare. Options need not be legal: the checker
+rejects those that are not.
+"""
+
+import itertools
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from diamond.dsl.holes import REPLICAS, Hole
+from diamond.runtime.planning.priors import list_exchanges
+
+# The text of a value for each hole, by its path.
+Values = Mapping[str, str]
+
+# Those that train the same model on the same batches. The search starts from the first
+# that is legal, so the one that needs the least memory leads.
+STRATEGIES = (
+    "zero(stage = 3)",
+    REPLICAS,
+    "zero(stage = 2)",
+    "tensor",
+    "pipeline(microbatches = 8)",
+    "pipeline(microbatches = 32)",
+    "sequence",
+)
+NUMBERS = {
+    "every": [2**n for n in range(10)],
+    # A delay is shorter than its period, and the longest hides the most.
+    "delay": sorted({2**n - less for n in range(9) for less in (0, 1)}),
+    "rank": [16, 8, 4, 2, 1],
+    "density": [f"{100 / 2**n} %" for n in range(2, 9)],
+    "bits": [16, 8, 4, 2, 1],
+    "stage": [3, 2, 1],
+    "microbatches": [2, 4, 8, 16, 32, 64],
+}
+# How many combinations may be illegal before the file counts as such.
+MAX_STARTS = 200
+
+
+class Decision(NamedTuple):
+    """Holes that are filled together.
+
+    Attributes:
+        axis: The mesh axis that they concern.
+        is_layout: Whether they are in `parallelism`, and not in `replicas`.
+        holes: The holes.
+        options: The ways to fill them, from the one that changes training the least.
+    """
+
+    axis: str
+    is_layout: bool
+    holes: tuple[Hole, ...]
+    options: tuple[Values, ...]
+
+
+def list_decisions(holes: Sequence[Hole]) -> list[Decision]:
+    """Returns the decisions about some fillable holes."""
+    groups: dict[tuple[bool, str], list[Hole]] = {}
+    for hole in holes:
+        assert hole.axis is not None
+        is_layout = hole.path.startswith("parallelism.")
+        groups.setdefault((is_layout, hole.axis), []).append(hole)
+    return [
+        Decision(axis, is_layout, tuple(group), _list_options(group))
+        for (is_layout, axis), group in groups.items()
+    ]
+
+
+def sort_decisions(
+    decisions: Sequence[Decision], axes: Sequence[str]
+) -> list[Decision]:
+    """Returns the order in which to settle decisions, given the mesh's axes.
+
+    Layouts go from the inside out, so that the fastest links get the first pick. Then
+    exchanges go from the outside in, since the slowest link decides the most.
+    """
+    inwards = sorted(decisions, key=lambda decision: axes.index(decision.axis))
+    layouts = [each for each in reversed(inwards) if each.is_layout]
+    return [*layouts, *(each for each in inwards if not each.is_layout)]
+
+
+def _list_options(holes: Sequence[Hole]) -> tuple[Values, ...]:
+    paths = {hole.kind: hole.path for hole in holes}
+    if "consistency" in paths and "compression" in paths:
+        clauses = paths["consistency"], paths["compression"]
+        return tuple(dict(zip(clauses, x, strict=True)) for x in list_exchanges())
+    choices = [[(hole.path, text) for text in _list_values(hole)] for hole in holes]
+    return tuple(map(dict, itertools.product(*choices)))
+
+
+def _list_values(hole: Hole) -> Sequence[str]:
+    match hole.kind:
+        case "strategy":
+            return STRATEGIES
+        case "consistency":
+            return list(dict.fromkeys(rule for rule, _ in list_exchanges()))
+        case "compression":
+            return list(dict.fromkeys(codec for _, codec in list_exchanges()))
+    return [str(number) for number in NUMBERS[hole.path.rpartition(".")[2]]]
+
+
+def iter_combinations(decisions: Sequence[Decision]) -> Iterator[Values]:
+    """Yields values for all holes, among which to find a legal start.
+
+    Those that depart from the first options in the fewest decisions come first.
+    """
+    first = {k: v for each in decisions for k, v in each.options[0].items()}
+    departures = (
+        options
+        for count in range(len(decisions) + 1)
+        for changed in itertools.combinations(decisions, count)
+        for options in itertools.product(*(each.options[1:] for each in changed))
+    )
+    for options in itertools.islice(departures, MAX_STARTS):
+        yield first | {k: v for option in options for k, v in option.items()}
+
+
+def find_family(values: Values) -> tuple[str, ...]:
+    """Returns what options share that differ only in the timing of their rounds.
+
+    Example:
+        >>> find_family({"a": "local(every = 8, delay = 7)", "b": "int8"})
+        ('local(every, delay)', 'int8')
+    """
+    timing = re.compile(r"\b(every|delay|microbatches) = \d+")
+    return tuple(timing.sub(r"\1", text) for text in values.values())
+
+
+def describe_values(decisions: Sequence[Decision], values: Values) -> list[str]:
+    """Returns a phrase for each decision that `values` settles."""
+    phrases = []
+    for decision in decisions:
+        words = [
+            f"{hole.path.rpartition('.')[2]} = {values[hole.path]}"
+            if hole.kind == "number"
+            else values[hole.path]
+            for hole in decision.holes
+            if hole.path in values
+        ]
+        words = ["uncompressed" if word == "none" else word for word in words]
+        if words:
+            phrases.append(f"{', '.join(words)} over {decision.axis}")
+    return phrases

@@ -1,0 +1,145 @@
+"""From a file with holes to a finished search, with the checks of what it needs."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from diamond.compiler.cost.machine import Machine
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
+from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.holes import check_fillable, find_holes, load_filled, locate_hole
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.hardware import MEASURED
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.failures import InvalidSchemeError, SetupError
+from diamond.runtime.planning.calibration import find_machine
+from diamond.runtime.planning.candidates import Pricer
+from diamond.runtime.planning.decisions import (
+    Decision,
+    iter_combinations,
+    list_decisions,
+    sort_decisions,
+)
+from diamond.runtime.planning.goals import Goal
+from diamond.runtime.planning.search import Search
+from diamond.runtime.planning.trial import measure_penalties
+
+# How many candidates `measure_best` trains, besides the plain one.
+NUM_MEASURED = 6
+
+
+def search_file(
+    source: Source,
+    overrides: Sequence[str],
+    root: Path,
+    goal: Goal,
+    note: LogFn = no_log,
+    machine: Machine | None = None,
+) -> Search:
+    """Prices the ways to fill a file's holes, as far as needed to find the best.
+
+    Args:
+        source: The file.
+        overrides: As after `--set`.
+        root: Directory against which paths in the scheme are resolved.
+        goal: What makes a candidate better.
+        note: Receives progress, and what is assumed.
+        machine: The speeds of a device, in place of those of the file's `device`.
+
+    Raises:
+        SchemeError: If no values make the file valid, or an open axis has no link.
+        InvalidSchemeError: If none make it fit its model or data.
+        SetupError: If the goal needs a price that the file does not have.
+    """
+    check_fillable(source, overrides)
+    decisions = list_decisions(find_holes(source, overrides))
+    scheme = _load_any(source, overrides, decisions)
+    _check_links(source, overrides, decisions, scheme)
+    _check_price(scheme, goal)
+    decisions = sort_decisions(decisions, [axis.name for axis in scheme.mesh])
+    linked = {link.axis for link in scheme.hardware}
+    if free := [a.name for a in scheme.mesh if a.size > 1 and a.name not in linked]:
+        note(f"without a link, {join_words(free, 'and')} counts as free of cost")
+    if machine is None:
+        if scheme.device is None:
+            note("`hardware` names no `device`, so the plan is for this machine")
+        machine = find_machine(replace(scheme, device=scheme.device or MEASURED), note)
+        assert machine is not None
+    pricer = Pricer(source, overrides, root, machine, goal.engine, note)
+    search = Search(decisions, pricer, goal, note)
+    search.run()
+    return search
+
+
+def measure_best(search: Search, root: Path, seeds: int, note: LogFn = no_log) -> None:
+    """Trains small copies of the leading candidates, and ranks those by the result.
+
+    Raises:
+        InvalidSchemeError: If there is no small copy, or none reaches the loss.
+    """
+    candidates = search.choose(search.list_candidates(), NUM_MEASURED)
+    plain = search.find_plain(candidates[0])
+    if all(plain.values != each.values for each in candidates):
+        candidates.append(plain)
+    schemes = [each.scheme for each in candidates]
+    penalties = measure_penalties(schemes, root, seeds=seeds, note=note)
+    search.set_penalties(candidates, penalties)
+    if not any(penalties):
+        raise InvalidSchemeError(
+            "no candidate reached the loss of synchronous training on the small copy: "
+            "leave more to `auto`, such as the whole `consistency` and `compression`"
+        )
+
+
+def _load_any(
+    source: Source, overrides: Sequence[str], decisions: Sequence[Decision]
+) -> Scheme:
+    """Returns the first legal scheme, to read what no hole affects."""
+    errors = []
+    for values in iter_combinations(decisions):
+        try:
+            return load_filled(source, overrides, values).scheme
+        except SchemeError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def _check_links(
+    source: Source,
+    overrides: Sequence[str],
+    decisions: Sequence[Decision],
+    scheme: Scheme,
+) -> None:
+    linked = {link.axis for link in scheme.hardware}
+    holes = {each.axis: each.holes[0] for each in decisions if each.axis not in linked}
+    errors = [
+        locate_hole(
+            source,
+            overrides,
+            hole,
+            Diagnostic(
+                "D034",
+                f"this `auto` cannot be chosen, since axis `{axis}` has no link",
+                help="give its bandwidth and its latency, as in "
+                f"`hardware {{ link {axis} = 50 Mbit/s, 20 ms }}`",
+            ),
+        )
+        for axis, hole in holes.items()
+    ]
+    if errors:
+        raise SchemeError(tuple(errors), source)
+
+
+def _check_price(scheme: Scheme, goal: Goal) -> None:
+    price = scheme.price or scheme.spot
+    if price is None and (goal.objective == "money" or goal.currency):
+        raise SetupError(
+            "money can be planned only with the price of a device: add "
+            f"`price = 2.10 {goal.currency or 'USD'}/h` to `hardware`"
+        )
+    if price is not None and goal.currency not in (None, price.currency):
+        raise SetupError(
+            f"the budget is in {goal.currency}, but the price is in {price.currency}: "
+            "give both in one currency"
+        )

@@ -1,0 +1,191 @@
+"""The planner's answer, as text and as JSON."""
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from diamond.compiler.cost.money import RunCost
+from diamond.compiler.plan import Plan
+from diamond.dsl.diagnostics.wording import (
+    format_bytes,
+    format_money,
+    format_seconds,
+    format_si,
+    format_table,
+)
+from diamond.runtime.planning.candidates import Candidate
+from diamond.runtime.planning.decisions import describe_values
+from diamond.runtime.planning.reasons import explain_loss, list_obvious
+from diamond.runtime.planning.search import Search
+
+NUM_RANKED = 5
+TITLES = {"time": "fastest", "money": "cheapest", "memory": "smallest"}
+
+
+class Row(NamedTuple):
+    """A line of the table: its rank or role, and a candidate with one way to run it."""
+
+    label: str
+    candidate: Candidate
+    run: RunCost
+
+
+def list_rows(search: Search) -> list[Row]:
+    """Returns the best of each family, and then those that are worth knowing of."""
+    candidates = search.list_candidates()
+    best, *others = search.choose(candidates, NUM_RANKED)
+    ranked = [best, *(x for x in others if x.penalty or not best.penalty)]
+    rows = [Row(str(n), x, search.get_run(x)) for n, x in enumerate(ranked, 1)]
+    plain = search.find_plain(best)
+    if all(plain.values != each.values for each in ranked):
+        rows.append(Row("plain", plain, search.get_run(plain)))
+    # The same scheme on other hosts, where time and money disagree.
+    cheapest = min(best.runs, key=lambda run: (run.money or 0, run.seconds))
+    fastest = min(best.runs, key=lambda run: run.seconds)
+    for label, run in (("cheaper", cheapest), ("faster", fastest)):
+        if run.is_spot != rows[0].run.is_spot:
+            rows.append(Row(label, best, run))
+    return rows
+
+
+def format_report(search: Search, rows: Sequence[Row]) -> str:
+    """Returns the table, what the steps rest on, and why the alternatives lose."""
+    best = rows[0].candidate
+    table = [["", "steps", "a step", "to the loss", "cost", "memory", "what"]]
+    phrases = [_describe_row(search, row) for row in rows]
+    common = [x for x in phrases[0] if len(rows) > 1 and all(x in y for y in phrases)]
+    for row, own in zip(rows, phrases, strict=True):
+        what = "; ".join(x for x in own if x not in common)
+        table.append([*_format_figures(row), what])
+    if rows[0].run.money is None:
+        table = [[*cells[:4], *cells[5:]] for cells in table]
+    devices = f"{best.plan.num_devices} x {search.pricer.machine.name}"
+    lines = [
+        f"the {TITLES[search.goal.objective]} ways to the loss of "
+        f"{best.plan.steps:,} synchronous steps on {devices}, estimated",
+        *(f"  {line}" for line in format_table(table)),
+    ]
+    if common:
+        lines.append(f"  all: {'; '.join(common)}")
+    if best.penalty is not None and best.penalty.high > best.penalty.low:
+        lines.append(f"  steps of the first: {best.penalty.basis}")
+    lines += _describe_shared_link(best.plan)
+    reasons = [
+        (
+            describe_values([x.decision], x.option)[0],
+            explain_loss(search, x),
+        )
+        for x in list_obvious(search, best)
+    ]
+    if reasons:
+        lines += ["", "why not", *(f"  {what}: {why}" for what, why in reasons)]
+    return "\n".join(lines)
+
+
+def _describe_shared_link(plan: Plan) -> list[str]:
+    """Says how the outermost link is read, if a member's devices might share it."""
+    axis = plan.axes[0] if plan.axes else None
+    if axis is None or not axis.bandwidth or axis.size in (1, plan.num_devices):
+        return []
+    count = plan.num_devices // axis.size
+    own, total = (format_si(n * axis.bandwidth, "bit/s") for n in (1, count))
+    return [
+        f"  link of {axis.name}: {own} for each of {count} devices, {total} together"
+    ]
+
+
+def _format_figures(row: Row) -> list[str]:
+    candidate, run = row.candidate, row.run
+    penalty, price = candidate.penalty, candidate.scheme.price or candidate.scheme.spot
+    steps = "?" if penalty is None else f"{penalty.factor:.2f}x"
+    if penalty is not None and penalty.high > penalty.low:
+        steps += f" ({penalty.low:.2f}-{penalty.high:.2f})"
+    return [
+        row.label,
+        steps,
+        format_seconds(run.step.seconds),
+        format_seconds(run.seconds),
+        format_money(run.money or 0, price.currency) if price else "",
+        format_bytes(candidate.memory),
+    ]
+
+
+def _describe_row(search: Search, row: Row) -> list[str]:
+    phrases = describe_values(search.decisions, row.candidate.values) or ["as written"]
+    if row.run.is_spot:
+        phrases.append("on spot")
+    if row.run.engine != "mesh":
+        phrases.append(f"--engine {row.run.engine}")
+    if not search.fits(row.candidate):
+        phrases.append("does not fit")
+    elif search.goal.measure_excess(row.run) > 1:
+        phrases.append("over budget")
+    return phrases
+
+
+def describe_failure(search: Search, row: Row) -> str | None:
+    """Says what the best row lacks and how close it comes, if it misses the goal."""
+    what = "; ".join(describe_values(search.decisions, row.candidate.values))
+    closest = f"the closest ({what})" if what else "the scheme"
+    if not search.fits(row.candidate):
+        machine = search.pricer.machine
+        return (
+            f"nothing fits on `{machine.name}`: {closest} needs "
+            f"{format_bytes(row.candidate.memory)} of a device, and "
+            f"{format_bytes(search.pricer.usable_memory)} can be relied on. Shard over "
+            "more axes (`auto over AXIS`), or set `train.remat` or `train.accumulate`"
+        )
+    if search.goal.measure_excess(row.run) == 1:
+        return None
+    needs = [format_seconds(row.run.seconds)]
+    if search.goal.currency is not None:
+        needs.append(format_money(row.run.money or 0, search.goal.currency))
+    return (
+        f"nothing reaches the loss within the budget: {closest} needs "
+        f"{' and '.join(needs)}. Raise the budget, or lower `train.steps`"
+    )
+
+
+def serialize_report(search: Search, rows: Sequence[Row]) -> dict[str, Any]:
+    """Returns the report as data for JSON, with every candidate that was priced."""
+    best = rows[0].candidate
+    price = best.scheme.price or best.scheme.spot
+    return {
+        "for": search.goal.objective,
+        "device": search.pricer.machine.name,
+        "currency": price.currency if price else None,
+        "choice": dict(best.values),
+        "ranking": [
+            {"label": row.label, **_serialize(search, row.candidate, row.run)}
+            for row in rows
+        ],
+        "why_not": [
+            {"values": dict(x.option), "reason": explain_loss(search, x)}
+            for x in list_obvious(search, best)
+        ],
+        "candidates": [
+            _serialize(search, each, search.get_run(each))
+            for each in search.list_candidates()
+        ],
+    }
+
+
+def _serialize(search: Search, candidate: Candidate, run: RunCost) -> dict[str, Any]:
+    penalty = candidate.penalty
+    return {
+        "values": dict(candidate.values),
+        "steps": count_steps(candidate),
+        "penalty": None if penalty is None else penalty._asdict(),
+        **run._asdict(),
+        "step": run.step._asdict(),
+        "memory_bytes": candidate.memory,
+        "has_activations": candidate.has_activations,
+        "fits": search.fits(candidate),
+        "is_within_budget": search.goal.measure_excess(run) == 1,
+    }
+
+
+def count_steps(candidate: Candidate) -> int | None:
+    """Returns the steps to the loss of synchronous training, if they are known."""
+    penalty = candidate.penalty
+    return None if penalty is None else math.ceil(candidate.plan.steps * penalty.factor)

@@ -1,0 +1,197 @@
+"""`diamondc plan`: the choice, what is said of it, and the file afterwards."""
+
+import json
+import shlex
+
+import pytest
+
+import diamond
+from diamond.runtime.planning import decisions, planner
+from diamond.runtime.planning.priors import EXACT, Penalty
+
+FILE = """\
+# Two sites.
+model mlp { width = 512; layers = 2 }
+data digits { batch = 64 }
+train { optimizer = adam(lr = 0.001); steps = 400 }
+hardware {
+  link site = 1 Mbit/s, 20 ms  # measured on a Monday
+  device = a100
+  price = 2 USD/h
+}
+mesh { site = 2 }
+replicas over site { consistency = auto; compression = auto }  # open
+"""
+RULE, CODEC = "replicas.site.consistency", "replicas.site.compression"
+FREE = "--set", "hardware.site=1000 Tbit/s, 0 s"
+
+
+@pytest.fixture(autouse=True)
+def few_exchanges(monkeypatch):
+    rules = "synchronous", "local(every = 4)", "local(every = 32)"
+    pairs = [(rule, codec) for rule in rules for codec in ("none", "int8")]
+    monkeypatch.setattr(decisions, "list_exchanges", lambda: pairs)
+
+
+@pytest.fixture
+def file(tmp_path):
+    path = tmp_path / "my sites.diamond"
+    path.write_text(FILE)
+    return path
+
+
+def ask(call, *arguments):
+    code, out, err = call("plan", *arguments, "--format", "json")
+    assert code == 0, err
+    return json.loads(out)
+
+
+def test_a_thin_link_gets_rare_small_messages(call, file):
+    report = ask(call, file)
+    assert report["choice"] == {RULE: "local(every = 32)", CODEC: "int8"}
+    first = report["ranking"][0]
+    steps = 400 * first["penalty"]["factor"]
+    assert first["seconds"] == pytest.approx(steps * first["step"]["seconds"])
+    assert first["money"] == pytest.approx(first["seconds"] / 3600 * 2 * 2)
+    times = [each["seconds"] for each in report["candidates"]]
+    assert (len(times), times) == (6, sorted(times))
+    reasons = {tuple(x["values"].values()): x["reason"] for x in report["why_not"]}
+    assert "for the link of site" in reasons["synchronous", "none"]
+    assert file.read_text() == FILE
+
+
+def test_a_free_link_gets_the_exact_mean_and_a_reason(call, file):
+    code, out, err = call("plan", file, *FREE, "--set", f"{RULE}=synchronous")
+    assert code == 0
+    assert out.splitlines()[2].endswith("uncompressed over site")
+    assert "int8 over site: coding takes" in out
+    assert "train.steps" not in err
+
+
+def test_memory_gets_the_smallest_and_not_the_fastest(call, file):
+    first, *others = ask(call, file, "--for", "memory")["candidates"]
+    assert first["has_activations"]
+    assert first["memory_bytes"] <= min(each["memory_bytes"] for each in others)
+    assert first["seconds"] > min(each["seconds"] for each in others)
+
+
+def test_spot_is_cheapest_and_not_fastest(call, file):
+    spot = (
+        *("--set", "hardware.spot=0.5 USD/h"),
+        *("--set", "hardware.interruptions=hosts(every = 1 h, absence = 5 min)"),
+    )
+    for objective, other in (("time", "cheaper"), ("money", "faster")):
+        first, *_, last = ask(call, file, *spot, "--for", objective)["ranking"]
+        assert (first["is_spot"], last["label"]) == (objective == "money", other)
+    # A budget that only spot meets decides even for time.
+    budget = f"{1.01 * first['money']:f} USD"
+    assert ask(call, file, *spot, "--budget", budget)["ranking"][0]["is_spot"]
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_writing_changes_only_the_holes(call, file, newline):
+    file.write_bytes(FILE.replace("\n", newline).encode("utf-8-sig"))
+    code, _, err = call("plan", file, "--write", "--engine", "mesh")
+    filled = FILE.replace("auto", "local(every = 32)", 1).replace("auto", "int8")
+    assert code == 0
+    assert file.read_bytes() == filled.replace("\n", newline).encode("utf-8-sig")
+    command = next(line for line in err.splitlines() if "diamondc run" in line)
+    assert shlex.split(command)[:4] == ["diamondc", "run", str(file), "--set"]
+
+
+def test_the_printed_command_loads_the_choice(call, file):
+    _, _, err = call("plan", file, "--engine", "mesh")
+    words = shlex.split(next(x for x in err.splitlines() if "diamondc run" in x))
+    scheme = diamond.load(words[2], words[4::2])
+    assert scheme.replicas[0].consistency.every == 32
+    assert scheme.train.steps > 400
+
+
+def test_a_file_that_was_edited_meanwhile_is_kept(call, file, monkeypatch):
+    search_file = planner.search_file
+
+    def search_slowly(*arguments):
+        file.write_text(f"{FILE}# an idea\n")
+        return search_file(*arguments)
+
+    monkeypatch.setattr(planner, "search_file", search_slowly)
+    code, _, err = call("plan", file, "--write")
+    assert (code, file.read_text()) == (2, f"{FILE}# an idea\n")
+    assert "has changed" in err
+
+
+def test_numbers_are_filled(call, file):
+    rule = f"{RULE}=local(every = auto)"
+    choice = ask(call, file, "--set", rule, "--set", f"{CODEC}=none")["choice"]
+    assert int(choice[f"{RULE}.every"]) >= 32
+
+
+def test_a_measurement_overrules_the_priors(call, file, monkeypatch):
+    def measure(schemes, root, *, seeds, note):
+        is_local = [hasattr(x.replicas[0].consistency, "every") for x in schemes]
+        return [None if x else Penalty(1.5, 1.4, 1.6, "seen") for x in is_local]
+
+    monkeypatch.setattr(planner, "measure_penalties", measure)
+    report = ask(call, file, "--measure")
+    assert report["choice"] == {RULE: "synchronous", CODEC: "int8"}
+    assert report["ranking"][0]["steps"] == 600
+    assert all(row["penalty"] for row in report["ranking"])
+
+    monkeypatch.setattr(
+        planner, "measure_penalties", lambda x, *_, **__: [None] * len(x)
+    )
+    code, _, err = call("plan", file, "--measure", "--write")
+    assert (code, file.read_text()) == (1, FILE)
+    assert "no candidate reached" in err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        (("--budget", "1 s"), 1, "within the budget: the closest (local(every = 32)"),
+        (("--set", "model.width=200_000"), 1, "nothing fits on `a100`: the closest"),
+        (("--budget", "lots"), 2, "is no budget"),
+        (("--budget", "5 EUR"), 2, "the price is in USD"),
+        (("--set", "train.steps=auto"), 1, "D034"),
+        (("--set", "data.batch=63"), 1, "63"),
+    ],
+)
+def test_what_cannot_be_planned_says_why_and_writes_nothing(
+    call, file, arguments, code, words
+):
+    result, _, err = call("plan", file, "--write", *arguments)
+    assert (result, file.read_text()) == (code, FILE)
+    assert words in err
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "words"),
+    [("link site", 1, "axis `site` has no link"), ("price", 2, "add `price = ")],
+)
+def test_what_is_missing_is_named(call, file, line, code, words):
+    file.write_text(FILE.replace(f"  {line}", "  #"))
+    result, out, err = call("plan", file, "--for", "money")
+    assert (result, out) == (code, "")
+    assert words in err
+
+
+def test_run_names_plan(call, file):
+    code, _, err = call("run", file)
+    assert code == 1
+    assert "diamondc plan" in err
+
+
+def test_a_file_without_auto_is_priced(call, file, monkeypatch):
+    file.write_text(FILE.replace("consistency = auto; compression = auto", ""))
+    [row] = ask(call, file)["ranking"]
+    assert row["penalty"] == EXACT._asdict()
+
+
+def test_a_chart_replaces_only_a_chart(call, file, tmp_path):
+    pytest.importorskip("matplotlib")
+    chart = tmp_path / "plan.svg"
+    assert [call("plan", file, "--plot", chart)[0] for _ in range(2)] == [0, 0]
+    assert "bandwidth of the link of site" in chart.read_text()
+    chart.write_text("<svg>mine</svg>")
+    assert call("plan", file, "--plot", chart)[0] == 2
+    assert chart.read_text() == "<svg>mine</svg>"

@@ -1,0 +1,85 @@
+"""The planner's shortcuts give the plans of the compiler, and its layouts fit."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from diamond.compiler.cost.machine import look_up_machine
+from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.holes import check_fillable
+from diamond.dsl.syntax.source_file import read_source
+from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.runtime.planning import decisions
+from diamond.runtime.planning.candidates import Pricer
+from diamond.runtime.planning.goals import Goal
+from diamond.runtime.planning.planner import search_file
+from diamond.runtime.planning.reasons import explain_loss, list_obvious
+from diamond.runtime.training.session import open_session
+
+A100 = look_up_machine("a100", "fp32")
+MLP = """
+model mlp { width = 256; layers = 3 }
+data digits { batch = 64 }
+train { optimizer = adam(lr = 0.001); steps = 3 epochs }
+hardware { link site = 1 Gbit/s, 1 ms; link chip = 100 Gbit/s, 5 us }
+mesh { site = 2; chip = 4 }
+"""
+RULES = (
+    "synchronous",
+    "pipelined(delay = 1)",
+    "pipelined(delay = 3)",
+    "local(every = 2)",
+    "local(every = 8)",
+    "local(every = 8, delay = 1, progress = keep)",
+    "local(every = 4, delay = 3, progress = keep)",
+    "local(every = 4, fragments = 2)",
+    "local(every = 8, fragments = 2)",
+    "local(every = 8, state = average)",
+)
+
+
+def test_derived_plans_equal_those_traced_anew():
+    text = MLP + "parallelism { zero over chip }\n"
+    text += "replicas over site { consistency = auto; compression = int8 }"
+    pricer = Pricer(Source("a", text), (), Path(), A100)
+    for rule in RULES:
+        candidate = pricer.price({"replicas.site.consistency": rule})
+        traced = open_session(candidate.scheme, Path(), engine=None).plan
+        assert replace(candidate.plan, work=None) == traced, rule
+
+
+def test_a_layout_is_the_fastest_that_fits(monkeypatch):
+    monkeypatch.setattr(decisions, "STRATEGIES", decisions.STRATEGIES[:2])
+    # Over a free outer link, sharding only adds messages.
+    text = MLP.replace("1 Gbit/s, 1 ms", "1000 Tbit/s, 0 s").replace("5 us", "1 ms")
+    source = Source(
+        "a", text + "parallelism { auto over chip }\nreplicas over site { }"
+    )
+
+    def search(memory):
+        machine = replace(A100, memory=memory)
+        return search_file(source, (), Path(), Goal(), machine=machine)
+
+    roomy = search(A100.memory)
+    plain, sharded = roomy.choose(roomy.list_candidates(), 2)
+    assert plain.values == {"parallelism.chip": "replicas"}
+    tight = search(plain.memory)
+    [best] = tight.choose(tight.list_candidates())
+    assert (best.values, tight.fits(best)) == (sharded.values, True)
+    [alternative] = list_obvious(tight, best)
+    assert explain_loss(tight, alternative).startswith("does not fit")
+
+
+def test_every_number_that_may_be_open_has_values():
+    terms = {entry.cls for family in FAMILIES.values() for entry in family}
+    names = {f.name for t in terms for f in list_fields(t) if f.spec.allows_auto}
+    assert names - {"consistency", "compression", "strategy"} == set(decisions.NUMBERS)
+
+
+@pytest.mark.parametrize("path", sorted(Path("examples/planning").glob("*.diamond")))
+def test_examples_are_open_only_where_the_planner_chooses(path):
+    source = read_source(path)
+    check_fillable(source)
+    assert "= auto" in source.text
