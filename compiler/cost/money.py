@@ -8,6 +8,8 @@ from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary import Price, Scheme
 
+CHIPS_PER_HOST = 8
+
 
 class RunCost(NamedTuple):
     """One way to run a scheme. The field names are keys of JSON output.
@@ -45,7 +47,12 @@ def estimate_runs(
     spot, full = scheme.spot, scheme.price
     tariffs = [(False, full)] if full or not spot else []
     tariffs += [(True, spot)] if spot else []
-    engines: list[Engine] = ["mesh", "actors"] if has_members(scheme) else ["mesh"]
+    engines: list[Engine] = ["mesh"]
+    if has_members(scheme):
+        # An actor is one process, which reaches only the accelerators of its host.
+        member_size = plan.num_devices // plan.axes[0].size
+        if machine.platform == "cpu" or member_size <= CHIPS_PER_HOST:
+            engines.append("actors")
     runs = []
     for engine in engines:
         step = estimate_step_time(plan, machine, engine)

@@ -9,10 +9,11 @@ from pytest import approx
 
 from diamond.compiler.cost.goodput import estimate_goodput
 from diamond.compiler.cost.money import estimate_runs
+from diamond.compiler.plan import MeshAxis
 from diamond.compiler.program.explain_runs import describe_runs, serialize_runs
 from diamond.dsl import vocabulary as words
 from diamond.dsl.vocabulary import Axis, Hosts, Price, Replicas, Scheme, Train
-from tests.compiler.cost.plans import GPU, plan_of
+from tests.compiler.cost.plans import CPU, GPU, HOST, plan_of
 
 FAILURES = Hosts(every=1000, absence=250)
 SCHEME = Scheme(
@@ -39,6 +40,14 @@ def test_actors_are_left_out_where_their_server_refuses_the_codec():
     block = Replicas("host", words.ParameterServer(), compression=words.TopK())
     assert [run.engine for run in list_runs(replicas=(block,))] == ["mesh"]
     assert [run.engine for run in list_runs()] == ["mesh", "actors"]
+
+
+@pytest.mark.parametrize(
+    ("machine", "size", "count"), [(GPU, 8, 2), (GPU, 16, 1), (CPU, 16, 2)]
+)
+def test_an_actor_has_at_most_the_chips_of_one_host(machine, size, count):
+    plan = replace(plan_of(), axes=(HOST, MeshAxis("chip", size)))
+    assert len(estimate_runs(SCHEME, plan, machine, steps=1)) == count
 
 
 def test_money_is_devices_times_hours_times_price():
