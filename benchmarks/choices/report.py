@@ -13,7 +13,7 @@ SEEDS = (0, 1, 2)
 
 
 class Outcome(NamedTuple):
-    """A situation, the choice's fastest rival, and the choice's time over that one's."""
+    """A situation, the choice's fastest rival, and the ratio of their times."""
 
     situation: Situation
     rival: Exchange

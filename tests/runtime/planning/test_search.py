@@ -73,7 +73,7 @@ def test_a_layout_is_the_fastest_that_fits(monkeypatch):
 
 
 def test_every_number_that_may_be_open_has_values():
-    terms = {entry.cls for family in FAMILIES.values() for entry in family}
+    terms = {entry.term for family in FAMILIES.values() for entry in family}
     names = {f.name for t in terms for f in list_fields(t) if f.spec.allows_auto}
     assert names - {"consistency", "compression", "strategy"} == set(decisions.NUMBERS)
 
