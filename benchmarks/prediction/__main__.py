@@ -18,10 +18,17 @@ from typing import Any
 from benchmarks.frontier import footing
 from benchmarks.prediction.draws import Draw, draw_schemes
 from benchmarks.prediction.report import SLOWDOWNS, format_report
-from benchmarks.prediction.timing import CORES, RELAY_SECONDS, share_cores, time_scheme
+from benchmarks.prediction.timing import (
+    CORES,
+    RELAY_BYTE_SECONDS,
+    RELAY_SECONDS,
+    share_cores,
+    time_scheme,
+)
 from benchmarks.prediction.witness import watch_cores
 from diamond.compiler.cost.machine import Machine
-from diamond.compiler.cost.step_time import estimate_step_time
+from diamond.compiler.cost.step_time import StepTime, estimate_step_time
+from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimates import add_work
 from diamond.dsl.load import load_text
 from diamond.runtime.planning import probes
@@ -73,10 +80,18 @@ def predict(draw: Draw, machine: Machine) -> list[Record]:
     for rate in draw.rates:
         link = dataclasses.replace(axis, bandwidth=rate, latency=latency)
         linked = dataclasses.replace(plan, axes=(link,))
-        slowed = [estimate_step_time(linked, _slow(machine, x)) for x in SLOWDOWNS]
-        step = estimate_step_time(linked, machine)
-        predictions.append(step._asdict() | {"slowed": [s.seconds for s in slowed]})
+        slowed = [_predict_step(linked, machine, x).seconds for x in SLOWDOWNS]
+        step = _predict_step(linked, machine, 1.0)
+        predictions.append(step._asdict() | {"slowed": slowed})
     return predictions
+
+
+def _predict_step(plan: Plan, machine: Machine, slowdown: float) -> StepTime:
+    """Adds the test bed's relay to the work of a core, which idle time can absorb."""
+    step = estimate_step_time(plan, _slow(machine, slowdown))
+    relaying = sum(plan.wire_bytes().values()) * machine.num_hosts * RELAY_BYTE_SECONDS
+    busy = step.compute + sum(step.coding.values()) + relaying * slowdown
+    return step._replace(seconds=max(step.seconds, busy))
 
 
 def _slow(machine: Machine, factor: float) -> Machine:

@@ -23,6 +23,8 @@ SECONDS, MIN_PERIODS, LONG = 5.0, 4, 12.0
 SETTLING = 1.5
 # What the threads that delay the frames add to a latency, by the smallest collectives.
 RELAY_SECONDS = 0.0008
+# The processor time that they take for each byte that a host sends.
+RELAY_BYTE_SECONDS = 0.3e-6
 CORES = sorted(os.sched_getaffinity(0))
 
 

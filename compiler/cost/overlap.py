@@ -35,9 +35,14 @@ def is_overlapped(
 
 
 def estimate_twin_seconds(plan: Plan, exchange: Exchange, machine: Machine) -> float:
-    """Returns the host's time to move a round's tensors to the twins and back."""
-    seconds = len(exchange.leaves) * _COPY_SHARE * machine.step_seconds
-    return seconds * find_slowdown(plan, machine)
+    """Returns the host's time for twins, from one round to the next.
+
+    It copies the round's tensors, and starts each step as two programs.
+    """
+    rule = exchange.agreement.consistency
+    num_steps = exchange.every / getattr(rule, "fragments", 1)
+    num_starts = len(exchange.leaves) * _COPY_SHARE + num_steps
+    return num_starts * machine.step_seconds * find_slowdown(plan, machine)
 
 
 def estimate_wait_seconds(

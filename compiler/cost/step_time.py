@@ -67,7 +67,8 @@ def estimate_step_time(
         is_hidden = is_overlapped(plan, exchange, machine, engine)
         # A run in one process has no twins, and nothing to hide.
         if is_hidden and engine == "mesh" and plan.axis(name).bandwidth:
-            round_coding += estimate_twin_seconds(plan, exchange, machine)
+            twins = estimate_twin_seconds(plan, exchange, machine)
+            coding[name] += rounds_per_step * twins
         coding[name] += rounds_per_step * round_coding
         for axis in links:
             rates = plan.iter_exchange_rates(exchange, axis)

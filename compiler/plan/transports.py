@@ -27,7 +27,7 @@ FRAME_RATIO = (1514 + 66 / 2) / 1448
 _SEGMENT_BYTES = 2**20
 # The share of T that is lost if the directions take turns. They do not in every round,
 # and an all-gather sends in two halves. These were fitted on 2 to 4 hosts.
-_TURN_SHARES = {"all-to-all": 0.75, "all-gather": 0.5, "collective-permute": 0.75}
+_TURN_SHARES = {"all-to-all": 0.75, "all-gather": 0.38, "collective-permute": 0.75}
 # A reduce-scatter among more than two halves its operand step by step, and then sends
 # each result to its owner. It took this multiple of T.
 _HALVING_RATIO = 2.1

@@ -164,8 +164,8 @@ def test_an_overlapped_step_takes_as_long_as_its_slowest_chain():
     assert step.seconds == approx(4 * FRAMES + 0.24)
 
 
-@pytest.mark.parametrize(("engine", "copying"), [("mesh", 0.2), ("actors", 0)])
-def test_twins_cost_the_host_a_copy_of_each_tensor(engine, copying):
+@pytest.mark.parametrize(("engine", "copying"), [("mesh", 0.2 + 0.5), ("actors", 0)])
+def test_twins_cost_the_host_a_copy_of_each_tensor_and_a_start(engine, copying):
     machine = replace(CPU, step_seconds=0.5)
     step = estimate_step_time(plan_of(words.Pipelined()), machine, engine)
     assert step.coding["host"] == approx(0.24 + copying)

@@ -19,7 +19,7 @@ RATE = 800 * 1547 / 1448
         (Message("all-reduce", "u8", 4000), 4, 60 + 4 * 0.5),
         (Message("all-gather", "u8", 0), 4, 6 * 0.5),
         (Message("all-gather", "u8", 1000), 4, 30 + 1),
-        (Message("all-gather", "u8", 1000), 2, 10 + 0.5 * 9.5 + 1),
+        (Message("all-gather", "u8", 1000), 2, 10 + 0.38 * 9.5 + 1),
         (Message("all-to-all", "u8", 40), 4, 0.3 + 1),
         (Message("all-to-all", "u8", 400), 4, 3 + 0.75 * 2.5 + 1),
         (Message("reduce-scatter", "u8", 400), 2, 2 + 1),
