@@ -61,7 +61,7 @@ def test_parts_add_up_between_trials(rule, codec, excess, is_doubted):
 
 def test_the_shipped_trials_are_those_of_the_benchmark():
     planned = {(task, n, *parse(*exchange)) for task, n, exchange, _ in iter_trials()}
-    assert {(t.task, t.members, t.rule, t.codec) for t in read_trials()} <= planned
+    assert {(t.task, t.members, t.rule, t.codec) for t in read_trials()} == planned
 
 
 @pytest.mark.parametrize("task", [TASK, "mesh { site = 2 }\n"])
