@@ -1,6 +1,7 @@
 """Asks the planner in drawn situations, then trains its choice and the rivals.
 
-    python -m benchmarks.choices predict   # first, and only once
+    python -m benchmarks.choices calibrate # the speeds of one core
+    python -m benchmarks.choices predict   # before anything is trained or timed
     python -m benchmarks.choices train     # steps to the loss
     python -m benchmarks.choices time      # step times; needs root
     python -m benchmarks.choices report
@@ -9,6 +10,7 @@ Results are kept in `docs/planning.jsonl`, and what is there is not measured aga
 """
 
 import argparse
+import dataclasses
 import itertools
 import math
 from functools import cache
@@ -18,6 +20,7 @@ from benchmarks.choices import situations
 from benchmarks.choices.report import SEEDS, format_tables, list_situations
 from benchmarks.choices.rotation import time_in_turns
 from benchmarks.frontier import footing
+from diamond.compiler.cost.machine import Machine
 from diamond.dsl.load import load_text
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.planning import step_ratio
@@ -37,10 +40,14 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("stage", choices=("predict", "train", "time", "report"))
+    stages = "calibrate", "predict", "train", "time", "report"
+    parser.add_argument("stage", choices=stages)
     parser.add_argument("--seed", type=int, default=0, help="of the situations")
     arguments, results = parser.parse_args(), Journal([FILE], print)
     match arguments.stage:
+        case "calibrate":
+            footing.take(0)  # A host has one core.
+            results.put(("machine",), dataclasses.asdict(measure_machine("fp32")))
         case "predict":
             _predict(results, arguments.seed)
         case "train":
@@ -52,8 +59,7 @@ def main() -> None:
 
 
 def _predict(results: Journal, seed: int) -> None:
-    footing.take(0)  # A host has one core.
-    machine = measure_machine("fp32")
+    machine = Machine(**results.get(("machine",)))
     for kind, (draw, count) in DRAWS.items():
         if not list_situations(results, kind):
             results.put(("predicted", kind), list(draw(seed, count, machine)))
