@@ -229,7 +229,7 @@ def _count_parameters(baseline: Scheme, root: Path) -> int:
     """Returns the size of a copy's model, and refuses one that would train slowly."""
     # The weights that an adapter leaves frozen are variables, and take time as well.
     state = trace_model_state(open_session(baseline, root, engine=None).task)
-    size = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(state))
+    size: int = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(state))
     if size > MAX_PARAMETERS:
         raise InvalidSchemeError(
             f"--measure trains at most {MAX_PARAMETERS:,} parameters, and this model "
