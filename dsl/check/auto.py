@@ -50,13 +50,10 @@ def _describe_hole(span: Span, field: Field, target: Target) -> Hole:
         kind = KINDS[place]
     elif field.spec.allows_auto and field.is_numeric and place[:-1] in KINDS:
         kind = "number"
-    is_in_call = target.owner != path[0] and path[0] not in ("hardware", "shards")
     return Hole(
         # `--set` has no words for the phases of a schedule or the items of a list.
         path=".".join(part for part in path if part.isidentifier()),
         kind=kind,
         axis=path[1] if has_axis else None,
-        field=field,
-        term=target.owner if is_in_call else None,
         span=span,
     )

@@ -18,7 +18,6 @@ from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.legality.finding import SchemePath as SchemePath
 from diamond.dsl.records import record
 from diamond.dsl.syntax import tree
-from diamond.dsl.vocabulary.arguments import Field
 
 MAX_DEPTH = 32
 MAX_DIAGNOSTICS = 100
@@ -103,8 +102,6 @@ class Hole:
         path: The place of the value, as on the left of `--set`.
         kind: What is to be chosen. The planner cannot choose an `"other"`.
         axis: The mesh axis of the enclosing `replicas` block or strategy, if any.
-        field: The declaration of the argument or setting.
-        term: The name of the enclosing call, e.g. `local`, if any.
         span: The position of the word, which is global: see `load.SourceMap`.
         shared_paths: The other places that get the same value, through a constant.
     """
@@ -112,10 +109,14 @@ class Hole:
     path: str
     kind: HoleKind
     axis: str | None
-    field: Field | None
-    term: str | None
     span: Span
     shared_paths: tuple[str, ...] = ()
+
+    @property
+    def axes(self) -> tuple[str, ...]:
+        """The axes of all places of a hole that can be filled."""
+        paths = self.path, *self.shared_paths
+        return tuple(dict.fromkeys(path.split(".")[1] for path in paths))
 
 
 @dataclass(slots=True)

@@ -16,7 +16,7 @@ from diamond.runtime.cli.fmt import rewrite_file
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plot import require_matplotlib
-from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 if TYPE_CHECKING:
@@ -181,13 +181,13 @@ def _iter_next_steps(
 ) -> Iterator[str]:
     """Yields the command that trains the choice, and what to know about it."""
     from diamond.dsl.holes import list_overrides
-    from diamond.runtime.planning.report import count_steps
+    from diamond.runtime.planning.candidates import count_steps
 
     candidate = row.candidate
     if not is_written:
         overrides = list_overrides(source, overrides, candidate.values)
-    steps = count_steps(candidate)
-    if steps is not None and steps != candidate.plan.steps:
+    steps = count_steps(candidate.plan, candidate.penalty)
+    if steps != candidate.plan.steps:
         overrides = [*overrides, f"train.steps={steps}"]
     words = ["diamondc", "run", source.name]
     if row.run.engine == "actors":
@@ -202,6 +202,8 @@ def _iter_next_steps(
             hosts,
         ]
     words += [word for override in overrides for word in ("--set", override)]
+    files = click.get_current_context().meta[PLUGIN_FILES_KEY]
+    words += [word for file in files for word in ("--plugin", file)]
     yield ""
     if is_written:
         yield f"wrote the first into {source.name}. To train it to that loss:"

@@ -20,6 +20,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import (
     Gradiveq,
     Hogwild,
+    ParameterServer,
     PowerSgd,
     Qsgd,
     RandomK,
@@ -143,6 +144,8 @@ def has_seeded_exchanges(scheme: Scheme) -> bool:
     def is_seeded(value: object) -> bool:
         if isinstance(value, _SEEDED_TERMS):
             return True
+        if isinstance(value, ParameterServer):
+            return value.backup > 0  # The stragglers are drawn.
         if is_dataclass(value):
             value = tuple(getattr(value, field.name) for field in fields(value))
         return isinstance(value, tuple) and any(map(is_seeded, value))

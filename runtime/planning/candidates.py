@@ -21,11 +21,14 @@ from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_scheme import open_present_sites
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.planning.decisions import Values
-from diamond.runtime.planning.priors import Penalty, estimate_penalty
+from diamond.runtime.planning.priors import Penalty, estimate_penalty, knows_codec
+from diamond.runtime.training.daily_limit import check_total_bytes
 from diamond.runtime.training.session import Session, open_session
 
 # The estimate of a step's memory can be a tenth below what XLA allocates.
 USABLE_MEMORY = 0.9
+# With fewer, replicas would be an ensemble more than one model.
+MIN_ROUNDS = 2
 
 
 class Candidate(NamedTuple):
@@ -35,8 +38,8 @@ class Candidate(NamedTuple):
         values: What is in the holes.
         scheme: The scheme that results.
         plan: Its plan.
-        penalty: Its steps to the loss of synchronous training, or None if a
-            measurement left it out, or did not reach that loss.
+        penalty: Its steps to the loss of synchronous training, or None if they
+            are unknown, or a measurement did not reach that loss.
         runs: The cost of those steps on each engine and at each tariff.
         memory: Bytes on a device: a lower bound unless `has_activations`.
         has_activations: Whether `memory` includes them, which takes long to trace.
@@ -99,10 +102,14 @@ class Pricer:
             scheme, _, source_map = load_filled(self._source, self._overrides, values)
             with source_map.locate_errors(), wrap_value_errors():
                 scheme, plan = self._plan(scheme)
+            _check_choice(plan, values)
+            penalty = _estimate_penalty(scheme, values)
+            if scheme.policy is not None:
+                longer = _lengthen(plan, penalty)
+                check_total_bytes(scheme, longer, scheme.policy, evaluates=True)
         except (SchemeError, InvalidSchemeError) as error:
             return Rejection(values, error)
         candidate = Candidate(values, scheme, plan, None, (), count_peak_bytes(plan))
-        penalty = estimate_penalty(scheme, skips_unknown=True)
         candidate = self.reprice(candidate, penalty)
         if not candidate.runs:
             message = f"`--engine {self._engine}` cannot run this scheme: omit it"
@@ -111,9 +118,8 @@ class Pricer:
 
     def reprice(self, candidate: Candidate, penalty: Penalty | None) -> Candidate:
         """Returns a candidate with another penalty. An unknown one counts as 1."""
-        scheme, plan = candidate.scheme, candidate.plan
-        steps = plan.steps * (penalty.factor if penalty else 1)
-        runs = estimate_runs(scheme, plan, self.machine, steps)
+        plan = _lengthen(candidate.plan, penalty)
+        runs = estimate_runs(candidate.scheme, plan, self.machine, plan.steps)
         runs = [run for run in runs if self._engine in (None, run.engine)]
         return candidate._replace(penalty=penalty, runs=runs)
 
@@ -131,10 +137,13 @@ class Pricer:
             self._peaks[key] = count_peak_bytes(plan)
         return candidate._replace(memory=self._peaks[key], has_activations=True)
 
-    @property
-    def usable_memory(self) -> int:
-        """The largest estimate that is taken to fit on a device."""
-        return math.floor(USABLE_MEMORY * self.machine.memory)
+    def count_usable_bytes(self, plan: Plan) -> int:
+        """Returns the largest estimate that is taken to fit on a device."""
+        num_sharing = 1
+        if self.machine.platform == "cpu" and plan.axes:
+            # Each member of the outermost axis is a machine like this one.
+            num_sharing = plan.num_devices // plan.axes[0].size
+        return math.floor(USABLE_MEMORY * self.machine.memory / num_sharing)
 
     def _plan(self, scheme: Scheme) -> tuple[Scheme, Plan]:
         """Returns a scheme with its epochs as steps, and its plan."""
@@ -174,3 +183,43 @@ class Pricer:
         )
         moved = candidate._replace(plan=replace(candidate.plan, axes=axes))
         return self.reprice(moved, candidate.penalty)
+
+
+def count_steps(plan: Plan, penalty: Penalty | None) -> int:
+    """Returns the steps to the loss that synchronous training has at the plan's end."""
+    return math.ceil(plan.steps * penalty.factor) if penalty else plan.steps
+
+
+def _lengthen(plan: Plan, penalty: Penalty | None) -> Plan:
+    return replace(plan, steps=count_steps(plan, penalty))
+
+
+def _is_open(values: Values, prefix: str) -> bool:
+    return any(f"{path}.".startswith(f"{prefix}.") for path in values)
+
+
+def _check_choice(plan: Plan, values: Values) -> None:
+    """Raises `InvalidSchemeError` for values that would win because they look free."""
+    for exchange in plan.exchanges:
+        is_open = _is_open(values, f"replicas.{exchange.agreement.axis}.consistency")
+        if is_open and exchange.every > max(plan.steps // MIN_ROUNDS, 1):
+            raise InvalidSchemeError(
+                f"{plan.steps:,} steps have fewer than {MIN_ROUNDS} such rounds"
+            )
+    for traffic in plan.traffic:
+        if traffic.by_partitioner and f"parallelism.{traffic.axis}" in values:
+            raise InvalidSchemeError(
+                "XLA divides this model, so its messages are unknown before compiling"
+            )
+
+
+def _estimate_penalty(scheme: Scheme, values: Values) -> Penalty | None:
+    """Returns the prior, in which a fixed part that was never measured counts as free.
+
+    An open codec that was never measured has none, or its lossiest form would win.
+    """
+    for block in scheme.replicas:
+        is_open = _is_open(values, f"replicas.{block.axis}.compression")
+        if is_open and not knows_codec(scheme, block):
+            return None
+    return estimate_penalty(scheme, skips_unknown=True)

@@ -37,7 +37,7 @@ NUMBERS = {
     "stage": [3, 2, 1],
     "microbatches": [2, 4, 8, 16, 32, 64],
 }
-# How many combinations may be illegal before the file counts as such.
+# So many changes of several decisions may be illegal before the file counts as such.
 MAX_STARTS = 200
 
 
@@ -115,7 +115,8 @@ def iter_combinations(decisions: Sequence[Decision]) -> Iterator[Values]:
         for changed in itertools.combinations(decisions, count)
         for options in itertools.product(*(each.options[1:] for each in changed))
     )
-    for options in itertools.islice(departures, MAX_STARTS):
+    num_single = sum(len(each.options) for each in decisions)
+    for options in itertools.islice(departures, num_single + MAX_STARTS):
         yield first | {k: v for option in options for k, v in option.items()}
 
 

@@ -112,7 +112,13 @@ def _check_links(
     scheme: Scheme,
 ) -> None:
     linked = {link.axis for link in scheme.hardware}
-    holes = {each.axis: each.holes[0] for each in decisions if each.axis not in linked}
+    holes = {
+        axis: hole
+        for decision in decisions
+        for hole in reversed(decision.holes)
+        for axis in hole.axes
+        if axis not in linked
+    }
     errors = [
         locate_hole(
             source,

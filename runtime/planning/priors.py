@@ -102,8 +102,7 @@ def estimate_penalty(scheme: Scheme, *, skips_unknown: bool = False) -> Penalty 
         >>> estimate_penalty(Scheme("alone")).factor
         1.0
     """
-    task = "text" if isinstance(scheme.model, Transformer) else "digits"
-    task = "text" if isinstance(scheme.data, Text) else task
+    task = _choose_task(scheme)
     parts = [
         part
         for members, block in iter_lossy_exchanges(scheme)
@@ -130,6 +129,18 @@ def estimate_penalty(scheme: Scheme, *, skips_unknown: bool = False) -> Penalty 
     if len(known) < len(parts):
         high = max(high, math.log(MAX_RATIO))
     return Penalty(math.exp(excess), math.exp(low), math.exp(high), basis)
+
+
+def knows_codec(scheme: Scheme, block: Replicas) -> bool:
+    """Whether the priors say what the codec of a block costs under its rule."""
+    codec, table = block.compression, _make_table(_choose_task(scheme))
+    is_exact = isinstance(codec, NoCompression)
+    return is_exact or table.estimate_codec(codec, block.consistency) is not None
+
+
+def _choose_task(scheme: Scheme) -> str:
+    is_text = isinstance(scheme.model, Transformer) or isinstance(scheme.data, Text)
+    return "text" if is_text else "digits"
 
 
 def iter_lossy_exchanges(scheme: Scheme) -> Iterator[tuple[int, Replicas]]:

@@ -41,7 +41,7 @@ def explain_loss(search: Search, alternative: Alternative) -> str:
     if not search.fits(other):
         return f"does not fit: it needs {memory}"
     if other.penalty is None and best.penalty is not None:
-        return "it was not seen to reach the loss on the small copy"
+        return "it is not known to reach the loss"
     if search.goal.measure_excess(search.get_run(other)) > 1:
         return f"over budget: {_explain_time(search, best, other)}"
     if search.goal.objective == "memory" and other.memory > best.memory:

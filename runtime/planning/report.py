@@ -13,7 +13,7 @@ from diamond.dsl.diagnostics.wording import (
     format_si,
     format_table,
 )
-from diamond.runtime.planning.candidates import Candidate
+from diamond.runtime.planning.candidates import Candidate, count_steps
 from diamond.runtime.planning.decisions import describe_values
 from diamond.runtime.planning.reasons import explain_loss, list_obvious
 from diamond.runtime.planning.search import Search
@@ -129,11 +129,22 @@ def describe_failure(search: Search, row: Row) -> str | None:
     closest = f"the closest ({what})" if what else "the scheme"
     if not search.fits(row.candidate):
         machine = search.pricer.machine
+        usable = search.pricer.count_usable_bytes(row.candidate.plan)
         return (
             f"nothing fits on `{machine.name}`: {closest} needs "
             f"{format_bytes(row.candidate.memory)} of a device, and "
-            f"{format_bytes(search.pricer.usable_memory)} can be relied on. Shard over "
+            f"{format_bytes(usable)} can be relied on. Shard over "
             "more axes (`auto over AXIS`), or set `train.remat` or `train.accumulate`"
+        )
+    if row.candidate.penalty is None:
+        return (
+            "what this codec costs in steps is not known, so the smallest message "
+            "would win whatever it does to training: add --measure"
+        )
+    if math.isinf(row.run.seconds):
+        return (
+            f"{closest} would never end, as hosts are interrupted before they save: "
+            "set a short `train.checkpoint`, or allow `--engine actors`"
         )
     if search.goal.measure_excess(row.run) == 1:
         return None
@@ -174,7 +185,7 @@ def _serialize(search: Search, candidate: Candidate, run: RunCost) -> dict[str, 
     penalty = candidate.penalty
     return {
         "values": dict(candidate.values),
-        "steps": count_steps(candidate),
+        "steps": count_steps(candidate.plan, penalty) if penalty else None,
         "penalty": None if penalty is None else penalty._asdict(),
         **run._asdict(),
         "step": run.step._asdict(),
@@ -183,9 +194,3 @@ def _serialize(search: Search, candidate: Candidate, run: RunCost) -> dict[str, 
         "fits": search.fits(candidate),
         "is_within_budget": search.goal.measure_excess(run) == 1,
     }
-
-
-def count_steps(candidate: Candidate) -> int | None:
-    """Returns the steps to the loss of synchronous training, if they are known."""
-    penalty = candidate.penalty
-    return None if penalty is None else math.ceil(candidate.plan.steps * penalty.factor)

@@ -134,12 +134,12 @@ class Search:
 
     def fits(self, candidate: Candidate) -> bool:
         """Whether a candidate's memory, as far as it is known, fits on a device."""
-        return candidate.memory <= self.pricer.usable_memory
+        return candidate.memory <= self.pricer.count_usable_bytes(candidate.plan)
 
     def _rank(self, candidate: Candidate) -> tuple[float, ...]:
         run = self.get_run(candidate)
         excess, *costs = self.goal.rank_run(run)
-        memory = max(candidate.memory, self.pricer.usable_memory)
+        memory = max(candidate.memory, self.pricer.count_usable_bytes(candidate.plan))
         if self.goal.objective == "memory":
             costs.insert(0, candidate.memory)
         # The step tells apart runs that interruptions would never let end.

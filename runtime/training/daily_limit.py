@@ -129,6 +129,28 @@ def enforce_policy(
     # Labels would point into the policy, which may be in another file.
     findings = check_policy(replace(scheme, policy=policy))
     raise_findings(replace(finding, labels=()) for finding in findings)
+    check_total_bytes(scheme, plan, policy, evaluates=evaluates)
+    devices_per_site = plan.num_devices // axis.size
+    average_bytes = count_average_bytes(plan, axis.name) if evaluates else 0
+    if policy.daily is None:
+        return None
+    count_bytes = make_byte_counter(plan)
+
+    def bytes_at(step: int) -> int:
+        num_bytes = devices_per_site * count_bytes(step)[axis.name]
+        return num_bytes + average_bytes * averages_after(scheme, step + 1)
+
+    final_bytes = average_bytes * averages_after(scheme, plan.steps)
+    return DailyLimit(ledger, policy.daily, bytes_at, plan.steps, final_bytes)
+
+
+def check_total_bytes(
+    scheme: Scheme, plan: Plan, policy: Policy, *, evaluates: bool
+) -> None:
+    """Raises `InvalidSchemeError` if a run would exceed a policy's total quota."""
+    axis = find_inter_site_axis(scheme)
+    if axis is None:
+        return
     # `wire_bytes` is per device and per average step, and every device of a site sends.
     devices_per_site = plan.num_devices // axis.size
     sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
@@ -142,13 +164,3 @@ def enforce_policy(
             f"allows {format_bytes(policy.bytes)}: exchange less often, use a smaller "
             "codec, or train for fewer steps"
         )
-    if policy.daily is None:
-        return None
-    count_bytes = make_byte_counter(plan)
-
-    def bytes_at(step: int) -> int:
-        num_bytes = devices_per_site * count_bytes(step)[axis.name]
-        return num_bytes + average_bytes * averages_after(scheme, step + 1)
-
-    final_bytes = average_bytes * averages_after(scheme, plan.steps)
-    return DailyLimit(ledger, policy.daily, bytes_at, plan.steps, final_bytes)

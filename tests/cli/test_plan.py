@@ -1,6 +1,7 @@
 """`diamondc plan`: the choice, what is said of it, and the file afterwards."""
 
 import json
+import math
 import shlex
 
 import pytest
@@ -24,6 +25,9 @@ replicas over site { consistency = auto; compression = auto }  # open
 """
 RULE, CODEC = "replicas.site.consistency", "replicas.site.compression"
 FREE = "--set", "hardware.site=1000 Tbit/s, 0 s"
+SLOW = "--set", "hardware.site=1 kbit/s"
+FRAIL = "hardware.interruptions=hosts(every = 1 s, absence = 5 min)"
+UNKNOWN = f"{CODEC}=topk(density = auto, feedback = false)"
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +54,7 @@ def test_a_thin_link_gets_rare_small_messages(call, file):
     report = ask(call, file)
     assert report["choice"] == {RULE: "local(every = 32)", CODEC: "int8"}
     first = report["ranking"][0]
-    steps = 400 * first["penalty"]["factor"]
+    steps = math.ceil(400 * first["penalty"]["factor"])
     assert first["seconds"] == pytest.approx(steps * first["step"]["seconds"])
     assert first["money"] == pytest.approx(first["seconds"] / 3600 * 2 * 2)
     times = [each["seconds"] for each in report["candidates"]]
@@ -126,6 +130,33 @@ def test_numbers_are_filled(call, file):
     assert int(choice[f"{RULE}.every"]) >= 32
 
 
+def test_a_period_leaves_rounds_in_the_run(call, file):
+    rule = f"{RULE}=local(every = auto)"
+    report = ask(call, file, "--set", rule, "--set", "train.steps=100")
+    periods = {int(x["values"][f"{RULE}.every"]) for x in report["candidates"]}
+    assert max(periods) == 32
+
+
+def test_a_policy_bounds_the_bytes_of_the_longer_run(call, file):
+    # An exchange has 1.2 MB in fp32.
+    file.write_text(f"{FILE}policy {{ bytes = 15 MB }}\n")
+    report = ask(call, file, *FREE)
+    assert [x["values"] for x in report["candidates"]] == [
+        {RULE: "local(every = 32)", CODEC: "int8"}
+    ]
+
+
+def test_a_constant_needs_a_link_wherever_it_is_used(call, file):
+    nested = "mesh { site = 2; chip = 2 }\nlet n = auto\n" + "".join(
+        f"replicas over {axis} {{ consistency = local(every = n) }}\n"
+        for axis in ("site", "chip")
+    )
+    file.write_text(FILE.partition("mesh")[0] + nested)
+    code, _, err = call("plan", file)
+    assert code == 1
+    assert "axis `chip` has no link" in err
+
+
 def test_a_measurement_overrules_the_priors(call, file, monkeypatch):
     def measure(schemes, root, *, seeds, note):
         is_local = [hasattr(x.replicas[0].consistency, "every") for x in schemes]
@@ -150,6 +181,8 @@ def test_a_measurement_overrules_the_priors(call, file, monkeypatch):
     [
         (("--budget", "1 s"), 1, "within the budget: the closest (local(every = 32)"),
         (("--set", "model.width=200_000"), 1, "nothing fits on `a100`: the closest"),
+        (("--set", f"{RULE}=synchronous", "--set", UNKNOWN), 1, "add --measure"),
+        (("--set", FRAIL, "--engine", "mesh", *SLOW), 1, "would never end"),
         (("--budget", "lots"), 2, "is no budget"),
         (("--budget", "5 EUR"), 2, "the price is in USD"),
         (("--set", "train.steps=auto"), 1, "D034"),
@@ -159,7 +192,9 @@ def test_a_measurement_overrules_the_priors(call, file, monkeypatch):
 def test_what_cannot_be_planned_says_why_and_writes_nothing(
     call, file, arguments, code, words
 ):
-    result, _, err = call("plan", file, "--write", *arguments)
+    # An `auto` that is not in the file cannot be written at all.
+    write = () if UNKNOWN in arguments else ("--write",)
+    result, _, err = call("plan", file, *write, *arguments)
     assert (result, file.read_text()) == (code, FILE)
     assert words in err
 

@@ -38,15 +38,15 @@ VALUES = {
 
 def describe(text, *overrides):
     holes = find_holes(Source("a", text), overrides)
-    return [(hole.path, hole.kind, hole.axis, hole.term) for hole in holes]
+    return [(hole.path, hole.kind, hole.axis) for hole in holes]
 
 
 def test_holes_come_in_the_order_of_the_text():
     assert describe(TEXT) == [
-        ("replicas.site.consistency.every", "number", "site", "local"),
-        ("parallelism.host", "strategy", "host", None),
-        ("parallelism.chip", "strategy", "chip", None),
-        ("replicas.site.compression", "compression", "site", None),
+        ("replicas.site.consistency.every", "number", "site"),
+        ("parallelism.host", "strategy", "host"),
+        ("parallelism.chip", "strategy", "chip"),
+        ("replicas.site.compression", "compression", "site"),
     ]
 
 
@@ -76,13 +76,13 @@ def test_holes_come_in_the_order_of_the_text():
     ],
 )
 def test_only_what_the_planner_can_choose_is_fillable(text, kinds):
-    assert [kind for _, kind, _, _ in describe(text)] == kinds
+    assert [kind for _, kind, _ in describe(text)] == kinds
 
 
 def test_overrides_make_and_remove_holes():
     text = "parallelism { zero over b }; replicas over a { compression = auto }"
     overrides = ("parallelism.b=auto", "replicas.a.compression=int8")
-    assert describe(text, *overrides) == [("parallelism.b", "strategy", "b", None)]
+    assert describe(text, *overrides) == [("parallelism.b", "strategy", "b")]
 
 
 @pytest.mark.parametrize(("text", "overrides"), [("mesh {", ()), ("", ("mesh.a=1",))])

@@ -94,6 +94,11 @@ def test_a_codec_with_noise_is_found_in_a_schedule():
     assert not has_seeded_exchanges(load("compression = none for 2, then int8"))
 
 
+def test_drawn_stragglers_depend_on_the_seed():
+    assert has_seeded_exchanges(load("centralization = parameter_server(backup = 1)"))
+    assert not has_seeded_exchanges(load("centralization = parameter_server"))
+
+
 def test_a_model_whose_loss_is_not_finite_reaches_nothing(monkeypatch):
     metrics = {"loss": math.inf, "accuracy": 0.9}
     monkeypatch.setattr(Program, "evaluate", lambda *arguments: metrics)
