@@ -29,10 +29,10 @@ def estimate_goodput(
 
     Example:
         >>> from diamond.dsl.vocabulary import Axis, Hosts
-        >>> failures = Hosts(every=1200, absence=100)
+        >>> failures = Hosts(every=400, absence=100)
         >>> scheme = Scheme("spot", mesh=(Axis("host", 4),), interruptions=failures)
         >>> estimate_goodput(scheme, 0.0), estimate_goodput(scheme, 0.0, "actors")
-        (0.75, None)
+        (0.5, None)
     """
     if engine == "actors" and not can_run_as_actors(scheme):
         return None

@@ -29,6 +29,13 @@ def is_overlapped(
         return False
     if engine == "actors":
         return agreement.axis == plan.axes[0].name
+    pipelined = {
+        a.axis for a in plan.agreements if isinstance(a.consistency, Pipelined)
+    }
+    outer_axes = plan.axes[: plan.axes.index(plan.axis(agreement.axis))]
+    has_outer = any(a.name in pipelined and a.size > 1 for a in outer_axes)
+    if isinstance(rule, Pipelined) and has_outer:
+        return False  # Twins take the gradients once a step, for the outermost axis.
     # A mesh overlaps on twin devices, which only CPUs have.
     is_partitioned = any(traffic.by_partitioner for traffic in plan.traffic)
     return machine.platform == "cpu" and not is_partitioned

@@ -107,7 +107,7 @@ def time_probes(probes: Sequence[Probe]) -> tuple[list[float], float]:
     """Returns the mean seconds of a call of each probe, and the cores in use."""
     for probe in probes:
         jax.block_until_ready(probe())  # This compiles.
-    turns = []
+    turns: list[list[tuple[float, float]]] = []
     deadline = time.perf_counter() + SECONDS
     while not turns or time.perf_counter() < deadline:
         turns.append([_take_turn(probe) for probe in probes])

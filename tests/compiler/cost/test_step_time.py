@@ -13,12 +13,14 @@ from diamond.compiler.cost.codecs import (
 from diamond.compiler.cost.collectives import estimate_link_seconds
 from diamond.compiler.cost.compute import estimate_compute_seconds
 from diamond.compiler.cost.machine import look_up_machine
-from diamond.compiler.cost.overlap import estimate_wait_seconds
+from diamond.compiler.cost.overlap import estimate_wait_seconds, is_overlapped
 from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.plan import MeshAxis, Message, StrategyTraffic, Work
+from diamond.compiler.program.overlap_plan import find_overlapping
 from diamond.dsl import vocabulary as words
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
 from tests.compiler.cost.plans import ALONE, CPU, GPU, HOST, plan_of
+from tests.compiler.programs import program_of, scheme_over
 
 FRAMES = 1547 / 1448
 
@@ -169,6 +171,23 @@ def test_twins_cost_the_host_a_copy_of_each_tensor_and_a_start(engine, copying):
     machine = replace(CPU, step_seconds=0.5)
     step = estimate_step_time(plan_of(words.Pipelined()), machine, engine)
     assert step.coding["host"] == approx(0.24 + copying)
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        (words.Pipelined(), words.Pipelined()),
+        (words.Synchronous(), words.Pipelined()),
+        (words.Local(every=4, delay=1), words.Pipelined()),
+        (words.Local(every=4), words.Local(every=2, delay=1)),
+    ],
+)
+def test_the_model_overlaps_what_the_program_does(rules):
+    axes = [(2, rule, words.NoCompression()) for rule in rules]
+    plan = program_of(scheme_over(*axes)).plan
+    hidden = {e.name for e in plan.exchanges if is_overlapped(plan, e, CPU, "mesh")}
+    assert hidden == find_overlapping(plan).keys()
+    assert hidden
 
 
 def test_a_coordinator_takes_one_trip_for_each_kind():
