@@ -417,7 +417,7 @@ assert {each.process_index for each in session.program.mesh.devices.flat} == {0,
 
 
 @pytest.mark.slow
-def test_the_program_of_two_processes_is_certified(tmp_path):
+def test_the_program_of_two_processes_is_certified(tmp_path, monkeypatch):
     scheme = scheme_in(tmp_path, LOCAL)
     address = "127.0.0.1:29477"
     command = [sys.executable, "-c", CERTIFY, str(scheme), address]
@@ -432,10 +432,9 @@ def test_the_program_of_two_processes_is_certified(tmp_path):
     ]
     outputs = [process.communicate(timeout=120)[0] for process in pair]
     assert [process.returncode for process in pair] == [0, 0]
-    assert outputs[0] == outputs[1]
-    # The last line has the memory, which grows as several processes pack their sums.
-    alone = str(session_of(scheme).certify())
-    assert outputs[0].splitlines()[:-1] == alone.splitlines()[:-1]
+    # Several processes pack their sums, which shows in the memory.
+    monkeypatch.setattr("diamond.compiler.exchange.wire._uses_gloo", lambda: True)
+    assert outputs[0] == outputs[1] == f"{session_of(scheme).certify()}\n"
 
 
 def slurm(rank):

@@ -155,13 +155,17 @@ def mesh_wire(
     )
 
 
+def _uses_gloo() -> bool:
+    return jax.process_count() > 1 and is_traced_for_cpu()
+
+
 def _sum_tree(tree: Any, axis: str) -> Any:
     """Like `psum`, but between CPUs of several processes in one vector per dtype.
 
     XLA fuses the all-reduces of a tree, yet gloo runs one for each leaf, and each waits
     for its own round trips. Elsewhere, packing the leaves would only copy them.
     """
-    if jax.process_count() == 1 or not is_traced_for_cpu():
+    if not _uses_gloo():
         return jax.lax.psum(tree, axis)
     leaves, treedef = jax.tree.flatten(tree)
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
