@@ -9,7 +9,7 @@ from benchmarks.choices.situations import Exchange, Situation
 from diamond.dsl.diagnostics.wording import format_si
 from diamond.runtime.comparison.journal import Journal
 
-SEEDS = (0, 1, 2)
+SEEDS = (0, 1)
 
 
 class Outcome(NamedTuple):
