@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 
 from benchmarks.choices import situations
-from benchmarks.choices.report import SEEDS, format_tables, list_situations
+from benchmarks.choices.report import FILE, SEEDS, format_tables, list_situations
 from benchmarks.choices.rotation import time_in_turns
 from benchmarks.frontier import footing
 from diamond.compiler.cost.machine import Machine
@@ -26,7 +26,6 @@ from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.planning import step_ratio
 from diamond.runtime.planning.probes import measure_machine
 
-FILE = Path(__file__).parents[2] / "docs" / "planning.jsonl"
 DRAWS = {
     "thin": (situations.draw_thin_links, 10),
     "fast": (situations.draw_fast_links, 20),

@@ -3,12 +3,14 @@
 import math
 import statistics
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.choices.situations import Exchange, Situation
 from diamond.dsl.diagnostics.wording import format_si
 from diamond.runtime.comparison.journal import Journal
 
+FILE = Path(__file__).parents[2] / "docs" / "planning.jsonl"
 SEEDS = (0, 1)
 
 

@@ -190,6 +190,16 @@ def count_steps(plan: Plan, penalty: Penalty | None) -> int:
     return math.ceil(plan.steps * penalty.factor) if penalty else plan.steps
 
 
+def round_up_steps(plan: Plan, steps: int) -> int:
+    """Returns the next length of a run that ends as the rarest mean is applied."""
+    rounds = [x for x in plan.exchanges if x.subject == "parameters"]
+    if not rounds:
+        return steps
+    last = max(rounds, key=lambda exchange: (exchange.every, exchange.offset))
+    first_end = last.agreement.rule_start + last.offset + last.delay + 1
+    return steps + (first_end - steps) % last.every
+
+
 def _lengthen(plan: Plan, penalty: Penalty | None) -> Plan:
     return replace(plan, steps=count_steps(plan, penalty))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import matplotlib as mpl
 import numpy as np
 from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter, FuncFormatter, NullFormatter
+from matplotlib.ticker import EngFormatter, FixedLocator, FuncFormatter, NullLocator
 
 from diamond.compiler.plan import MeshAxis
 from diamond.dsl.diagnostics.wording import format_seconds
@@ -21,6 +21,12 @@ from diamond.runtime.training.plot import COLOURS, STYLE, save_figure
 
 # From a hundredth of the declared bandwidth to a thousand times as much.
 FACTORS = np.logspace(-2, 3, 41)
+# Round times, about a factor of three apart.
+TICKS = (
+    *(n * 10.0**power for power in range(-3, 2) for n in (1, 3)),
+    *(minutes * 60 for minutes in (2, 5, 15, 40, 120, 360, 1080)),
+    *(n * 10.0**power * 86400 for power in range(5) for n in (2, 6)),
+)
 
 
 def plot_bandwidths(
@@ -48,7 +54,8 @@ def plot_bandwidths(
         ax.axvline(axis.bandwidth, color="#888888", linestyle=":", label="declared")
         ax.xaxis.set_major_formatter(EngFormatter("bit/s"))
         ax.yaxis.set_major_formatter(FuncFormatter(lambda x, _: format_seconds(x)))
-        ax.yaxis.set_minor_formatter(NullFormatter())
+        ax.yaxis.set_major_locator(FixedLocator(TICKS))
+        ax.yaxis.set_minor_locator(NullLocator())
         ax.set_xlabel(f"bandwidth of the link of {axis.name}", parse_math=False)
         ax.set_ylabel("time to the loss, estimated")
         figure.legend(loc="outside right upper", frameon=False, fontsize=8)

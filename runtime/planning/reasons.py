@@ -37,11 +37,13 @@ def explain_loss(search: Search, alternative: Alternative) -> str:
     best, other = alternative.winner, alternative.result
     if isinstance(other, Rejection):
         return other.reason
-    memory = f"{'' if other.has_activations else 'over '}{format_bytes(other.memory)}"
+    memory = (
+        f"{'' if other.has_activations else 'at least '}{format_bytes(other.memory)}"
+    )
     if not search.fits(other):
         return f"does not fit: it needs {memory}"
     if other.penalty is None and best.penalty is not None:
-        return "it is not known to reach the loss"
+        return "its steps to the loss were not measured, or it did not reach that loss"
     if search.goal.measure_excess(search.get_run(other)) > 1:
         return f"over budget: {_explain_time(search, best, other)}"
     if search.goal.objective == "memory" and other.memory > best.memory:

@@ -19,6 +19,7 @@ from diamond.runtime.planning.reasons import explain_loss, list_obvious
 from diamond.runtime.planning.search import Search
 
 NUM_RANKED = 5
+WHY_NOT = "why not, if all else stays"
 TITLES = {"time": "fastest", "money": "cheapest", "memory": "smallest"}
 
 
@@ -78,7 +79,7 @@ def format_report(search: Search, rows: Sequence[Row]) -> str:
         for x in list_obvious(search, best)
     ]
     if reasons:
-        lines += ["", "why not", *(f"  {what}: {why}" for what, why in reasons)]
+        lines += ["", WHY_NOT, *(f"  {what}: {why}" for what, why in reasons)]
     return "\n".join(lines)
 
 

@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-import diamond
+from diamond.dsl.load import load_scheme
 from diamond.runtime.planning import decisions, planner
 from diamond.runtime.planning.priors import EXACT, Penalty
 
@@ -103,10 +103,12 @@ def test_writing_changes_only_the_holes(call, file, newline):
     assert shlex.split(command)[:4] == ["diamondc", "run", str(file), "--set"]
 
 
-def test_the_printed_command_loads_the_choice(call, file):
-    _, _, err = call("plan", file, "--engine", "mesh")
+@pytest.mark.parametrize("rule", ["auto", "local(every = 32, delay = 31)"])
+def test_the_printed_command_loads_the_choice_without_a_warning(call, file, rule):
+    _, _, err = call("plan", file, "--engine", "mesh", "--set", f"{RULE}={rule}")
     words = shlex.split(next(x for x in err.splitlines() if "diamondc run" in x))
-    scheme = diamond.load(words[2], words[4::2])
+    scheme, warnings = load_scheme(words[2], words[4::2])
+    assert [warning.message for warning in warnings] == []
     assert scheme.replicas[0].consistency.every == 32
     assert scheme.train.steps > 400
 

@@ -5,12 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.choices import report as choices
 from benchmarks.frontier.report import format_tables
 from benchmarks.frontier.results import Results
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
+from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.training.session import open_session
 
 README = Path("README.md").read_text(encoding="utf-8")
@@ -40,6 +42,14 @@ def test_the_frontier_shows_the_preset_and_what_was_measured() -> None:
     page = Path("docs/frontier.md").read_text(encoding="utf-8")
     for table in format_tables(Results()).split("\n\n"):
         assert table in page
+
+
+def test_planning_shows_the_example_and_what_was_measured() -> None:
+    page = Path("docs/planning.md").read_text(encoding="utf-8")
+    for table in choices.format_tables(Journal([choices.FILE], print)).split("\n\n"):
+        assert table in page
+    example = Path("examples/planning/budget.diamond").read_text(encoding="utf-8")
+    assert _block("hardware {", "docs/planning.md") in re.sub(r"  #.*", "", example)
 
 
 def test_what_explain_prints() -> None:
