@@ -36,22 +36,17 @@ from diamond.compiler.step.task import BatchShapes, Task
 
 
 @pause_collector()
-def add_flops(
-    plan: Plan, task: Task, batch_shapes: BatchShapes, *, is_on_cpu: bool = True
-) -> Plan:
-    """Sets `plan.flops` and `plan.work`, neither of which depends on the exchanges.
+def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
+    """Sets `plan.flops` to the cost of the loss and gradient of one batch shard.
 
-    `flops` is the cost of the loss and gradient of one batch shard. It is XLA's cost
-    analysis of the unsharded model before optimization, or None if the backend provides
-    no analysis. A `scan` counts with all its iterations.
+    The count is XLA's cost analysis of the unsharded model before optimization, or None
+    if the backend provides no analysis. A `scan` counts with all its iterations.
 
     Args:
         plan: Plan that determines how the batch is sharded.
         task: The model and loss to analyze.
         batch_shapes: Shapes and dtypes of a global batch.
-        is_on_cpu: Which code to count where a CPU runs other code than an accelerator.
     """
-    plan = add_work(plan, task, batch_shapes, is_on_cpu=is_on_cpu)
     num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     # Gradient coding processes every example `plan.repeats` times.
     local_batch = {}
@@ -74,7 +69,10 @@ def add_flops(
 def add_work(
     plan: Plan, task: Task, batch_shapes: BatchShapes, *, is_on_cpu: bool = True
 ) -> Plan:
-    """Sets only `plan.work`, which is all that the cost model needs of `add_flops`."""
+    """Sets `plan.work`, which the cost model reads. It ignores the exchanges.
+
+    `is_on_cpu` says which code to count where a CPU runs other than an accelerator.
+    """
     jaxpr, _ = _trace_step(plan, task, batch_shapes, frozenset())
     work = count_work(jaxpr, is_on_cpu=is_on_cpu)
     # XLA's partitioner divides the work only later, and is assumed to do so evenly.

@@ -34,7 +34,11 @@ from diamond.compiler.plan.plan import (
 )
 from diamond.compiler.program.batches import check_batch, find_local_rows, put_batch
 from diamond.compiler.program.certify import Certificate, certify
-from diamond.compiler.program.estimates import add_activation_memory, add_flops
+from diamond.compiler.program.estimates import (
+    add_activation_memory,
+    add_flops,
+    add_work,
+)
 from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.explain import explain
@@ -321,10 +325,11 @@ class Program:
         """Returns a report of the mesh, algorithms, communication, memory and FLOPs."""
         shapes = self.executables.batch_shapes
         is_on_cpu = self.mesh.devices.flat[0].platform == "cpu"
-        plan = add_flops(self.plan, self.task, shapes, is_on_cpu=is_on_cpu)
+        plan = add_flops(self.plan, self.task, shapes)
         plan = add_activation_memory(plan, self.task, shapes, is_on_cpu=is_on_cpu)
         text = explain(plan, find_transport(self.scheme) if is_on_cpu else "native")
         if name := self.scheme.accelerator:
+            plan = add_work(plan, self.task, shapes, is_on_cpu=is_on_cpu)
             machine = look_up_machine(name, plan.precision)
             text = f"{text}\n\n{describe_runs(self.scheme, plan, machine)}"
         if self.scheme.interruptions is not None:

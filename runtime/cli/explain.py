@@ -127,18 +127,15 @@ def _build_json_report(
     session: "Session", certificate: "Certificate | None", machine: "Machine | None"
 ) -> dict[str, Any]:
     from diamond.compiler.plan.text import plan_to_data
-    from diamond.compiler.program.estimates import add_flops
+    from diamond.compiler.program.estimates import add_flops, add_work
     from diamond.compiler.program.explain_runs import serialize_runs
     from diamond.compiler.program.interruptions import serialize_interruptions
     from diamond.runtime.data.sites import SiteDataset
     from diamond.runtime.deprecated import add_old_plan_keys
     from diamond.runtime.federation.link_bytes import estimate_link_bytes
 
-    shapes, is_on_cpu = (
-        session.data.example_shapes(),
-        session.scheme.accelerator is None,
-    )
-    plan = add_flops(session.plan, session.task, shapes, is_on_cpu=is_on_cpu)
+    shapes = session.data.example_shapes()
+    plan = add_flops(session.plan, session.task, shapes)
     report: dict[str, Any] = {
         "plan": add_old_plan_keys(plan_to_data(plan)),
         "wire_bytes_per_step": session.plan.wire_bytes(),
@@ -151,6 +148,8 @@ def _build_json_report(
             ],
         }
     if machine is not None:
+        is_on_cpu = machine.platform == "cpu"
+        plan = add_work(plan, session.task, shapes, is_on_cpu=is_on_cpu)
         report |= serialize_runs(session.scheme, plan, machine)
     if session.scheme.interruptions is not None:
         report["interruptions"] = serialize_interruptions(session.scheme)

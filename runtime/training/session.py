@@ -24,7 +24,11 @@ from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certify import Certificate, CertificateError
-from diamond.compiler.program.estimates import add_activation_memory, add_flops
+from diamond.compiler.program.estimates import (
+    add_activation_memory,
+    add_flops,
+    add_work,
+)
 from diamond.compiler.program.explain import explain
 from diamond.compiler.program.explain_runs import describe_runs
 from diamond.compiler.program.interruptions import describe_interruptions
@@ -126,7 +130,7 @@ class Session:
         """Returns the report of `diamondc explain`, with times if given a machine."""
         shapes, is_on_cpu = self.data.example_shapes(), self.scheme.accelerator is None
         plan = self.estimate_activations()
-        plan = add_flops(plan, self.task, shapes, is_on_cpu=is_on_cpu)
+        plan = add_flops(plan, self.task, shapes)
         transport = machine.transport if machine else find_transport(self.scheme)
         sections = [explain(plan, transport)]
         if self.scheme.accelerator is not None:
@@ -135,6 +139,7 @@ class Session:
                 targets.describe_fit(self.scheme.accelerator, size, "estimated")
             )
         if machine is not None:
+            plan = add_work(plan, self.task, shapes, is_on_cpu=is_on_cpu)
             sections.append(describe_runs(self.scheme, plan, machine))
         if self.scheme.interruptions is not None:
             sections.append(describe_interruptions(self.scheme))
