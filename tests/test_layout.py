@@ -67,6 +67,7 @@ ROOMS = {
         "progress_bar",
         "data",
         "models",
+        "sums",
         "reference",
         "tasks",
         "devices",

@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary.scheme import Parallel as Parallel
 from diamond.dsl.vocabulary.scheme import Replicas as Replicas
 from diamond.dsl.vocabulary.scheme import Scheme as Scheme
 from diamond.dsl.vocabulary.scheme import Shard as Shard
+from diamond.dsl.vocabulary.sums import *
 from diamond.dsl.vocabulary.tables import FAMILIES as FAMILIES
 from diamond.dsl.vocabulary.tables import TermEntry as TermEntry
 from diamond.dsl.vocabulary.tables import term_name as term_name

@@ -1,0 +1,66 @@
+"""The models that learn by sums: further choices for the `model` block.
+
+    model logistic { l2 = 1.0 }
+
+A step of such a model is one pass over all rows, which maps them to statistics, and one
+all-reduce, which adds these up. So the result does not depend on how the rows are split
+among sites. The models are in `runtime/sums/`.
+"""
+
+from typing import Any
+
+from diamond.dsl.records import record
+from diamond.dsl.vocabulary.arguments import Term, arg
+
+
+def _l2_arg() -> Any:
+    """Declares the penalty of a regression."""
+    return arg(
+        "penalty on the squared coefficients, not the intercept, beside the loss "
+        "summed over all rows",
+        default=0.0,
+        minimum=0.0,
+    )
+
+
+@record
+class Linear(Term):
+    """Least squares, or ridge regression with scikit-learn's `alpha = l2`."""
+
+    l2: float = _l2_arg()
+
+
+@record
+class Logistic(Term):
+    """Logistic regression of two or more classes, with scikit-learn's `C = 1 / l2`."""
+
+    l2: float = _l2_arg()
+
+
+@record
+class KMeans(Term):
+    """k-means clustering by Lloyd's algorithm."""
+
+    clusters: int = arg("number of clusters", default=8, minimum=1)
+
+
+@record
+class Components(Term):
+    """Principal component analysis."""
+
+    rank: int = arg("number of components", default=2, minimum=1)
+
+
+@record
+class Factors(Term):
+    """Factorizes the ratings of two `categories` by alternating least squares."""
+
+    rank: int = arg("length of each factor", default=10, minimum=1)
+    l2: float = arg(
+        "penalty on a squared factor, for each of its ratings",
+        default=0.1,
+        exclusive_minimum=0.0,
+    )
+
+
+SumsModel = Linear | Logistic | KMeans | Components | Factors

@@ -1,0 +1,97 @@
+"""The contract of a model that learns by sums: map rows to statistics, add, update.
+
+A step is one pass. Every site cuts its training rows into chunks and adds up their
+`statistics`, one all-reduce adds up the sites' sums, and every site applies `update` to
+the totals. Only the all-reduce is compiled. The functions here run on the host, on
+NumPy arrays in fp64, so they may branch, raise, and call LAPACK or a jitted function.
+
+This is the statistical query form of Chu et al., "Map-Reduce for Machine Learning on
+Multicore" (2006).
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+from numpy.typing import NDArray
+
+from diamond.runtime.failures import RunError
+
+Arrays = dict[str, NDArray[Any]]
+# Key of an optional statistic: the loss, summed over rows. The run logs its mean.
+LOSS = "loss"
+
+
+class FitError(RunError):
+    """The rows determine no model. The message names the columns and a way out."""
+
+
+class Rows(NamedTuple):
+    """A chunk of one site's training rows, without padding. It must not be modified.
+
+    Attributes:
+        x: `float64[rows, features]`, in either memory order. Categories are one-hot,
+            except for `factors`, which gets the index of each, or -1 if it is missing.
+        y: `float64[rows]` for numbers, and `int32[rows]` for class indices. Zeros if
+            the data has no target.
+        weights: `float64[rows]`, as the `weight` column has them, or else ones.
+    """
+
+    x: NDArray[Any]
+    y: NDArray[Any]
+    weights: NDArray[Any]
+
+
+class Columns(NamedTuple):
+    """What all sites know of the data before the first pass.
+
+    Attributes:
+        features: The name of each column of `Rows.x`: `age`, `scan[2]`, `city=Rome`.
+        target: The name of the target, or "" if there is none.
+        classes: The name of each class index. Empty if the targets are numbers.
+        categories: The values of each categorical column, in the order of indices.
+        num_rows: Number of training rows of all sites.
+    """
+
+    features: tuple[str, ...]
+    target: str = ""
+    classes: tuple[str, ...] = ()
+    categories: Mapping[str, tuple[str, ...]] = {}
+    num_rows: int = 0
+
+
+class Sums(NamedTuple):
+    """A learning algorithm whose only use of the data is to sum over rows.
+
+    Parameters and statistics are flat dicts of arrays, whose keys, shapes and dtypes
+    never change. The parameters are the whole state, and are saved in checkpoints.
+
+    Attributes:
+        init: `seed -> params`, which is the same at all sites.
+        statistics: `(params, rows) -> sums`. The sums of two chunks must add up to
+            those of their union. They are all that leaves a site. To learn their
+            shapes, it is called once with the initial parameters and a row of zeros.
+        update: `(params, totals) -> params`. May raise `FitError`.
+        done: `(params before, params after an update) -> whether the run ends`.
+        predict: `(params, x) -> outputs`, in JAX, with a leading dim of rows.
+        measure: `(params, batch) -> metrics` of shape `[rows]` with a "loss", in JAX.
+            A held-out batch has `x`, `y`, and perhaps weights `w` with a mean near 1.
+        report: Converts the means of `measure` to the reported metrics.
+        max_passes: A bound on the number of passes that holds for all data, if any.
+    """
+
+    init: Callable[[int], Arrays]
+    statistics: Callable[[Arrays, Rows], Arrays]
+    update: Callable[[Arrays, Arrays], Arrays]
+    done: Callable[[Arrays, Arrays], bool]
+    predict: Callable[[Any, jax.Array], jax.Array] | None = None
+    measure: Callable[[Any, Mapping[str, jax.Array]], dict[str, jax.Array]] | None = (
+        None
+    )
+    report: Callable[[dict[str, float]], dict[str, float]] = dict
+    max_passes: int | None = None
+
+
+# Builds a built-in model from its term, the columns and `train.tolerance`. It raises
+# `ValueError` if the term does not suit the columns.
+SumsFactory = Callable[[Any, Columns, float], Sums]
