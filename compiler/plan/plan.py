@@ -8,6 +8,7 @@ An *exchange* is a periodic synchronization of replicas over one mesh axis, and 
 step, so one plan may compile to several programs (see `list_step_variants`).
 """
 
+import itertools
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -297,9 +298,16 @@ def find_due_exchanges(plan: Plan, step: int) -> DueExchanges:
 
 def list_step_variants(plan: Plan) -> tuple[DueExchanges, ...]:
     """Returns the distinct sets of due exchanges in a run, one per compiled step."""
-    return tuple(
-        dict.fromkeys(find_due_exchanges(plan, step) for step in range(plan.steps))
-    )
+    # Between two marks all exchanges are periodic, so one period shows every variant.
+    period = math.lcm(*(each.every * len(each.cycle) for each in plan.exchanges))
+    marks = {0, plan.steps}
+    for exchange in plan.exchanges:
+        agreement = exchange.agreement
+        first = agreement.rule_start + exchange.offset
+        marks |= {agreement.start, agreement.stop or 0, first, first + exchange.delay}
+    spans = itertools.pairwise(sorted(x for x in marks if 0 <= x <= plan.steps))
+    steps = (step for start, stop in spans for step in range(start, stop)[:period])
+    return tuple(dict.fromkeys(find_due_exchanges(plan, step) for step in steps))
 
 
 def find_starting_exchanges(plan: Plan, step: int) -> frozenset[str]:

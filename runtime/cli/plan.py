@@ -181,13 +181,12 @@ def _iter_next_steps(
 ) -> Iterator[str]:
     """Yields the command that trains the choice, and what to know about it."""
     from diamond.dsl.holes import list_overrides
-    from diamond.runtime.planning.candidates import count_steps, round_up_steps
+    from diamond.runtime.planning.candidates import count_steps
 
     candidate = row.candidate
     if not is_written:
         overrides = list_overrides(source, overrides, candidate.values)
     steps = count_steps(candidate.plan, candidate.penalty)
-    steps = round_up_steps(candidate.plan, steps)
     if steps != candidate.plan.steps:
         overrides = [*overrides, f"train.steps={steps}"]
     words = ["diamondc", "run", source.name]

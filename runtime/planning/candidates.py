@@ -104,9 +104,7 @@ class Pricer:
                 scheme, plan = self._plan(scheme)
             _check_choice(plan, values)
             penalty = _estimate_penalty(scheme, values)
-            if scheme.policy is not None:
-                longer = _lengthen(plan, penalty)
-                check_total_bytes(scheme, longer, scheme.policy, evaluates=True)
+            _check_quota(scheme, _lengthen(plan, penalty))
         except (SchemeError, InvalidSchemeError) as error:
             return Rejection(values, error)
         candidate = Candidate(values, scheme, plan, None, (), count_peak_bytes(plan))
@@ -186,12 +184,11 @@ class Pricer:
 
 
 def count_steps(plan: Plan, penalty: Penalty | None) -> int:
-    """Returns the steps to the loss that synchronous training has at the plan's end."""
-    return math.ceil(plan.steps * penalty.factor) if penalty else plan.steps
+    """Returns the steps to the loss that synchronous training has at the plan's end.
 
-
-def round_up_steps(plan: Plan, steps: int) -> int:
-    """Returns the next length of a run that ends as the rarest mean is applied."""
+    They end as the rarest mean is applied, or the last steps would never be shared.
+    """
+    steps = math.ceil(plan.steps * penalty.factor) if penalty else plan.steps
     rounds = [x for x in plan.exchanges if x.subject == "parameters"]
     if not rounds:
         return steps
@@ -202,6 +199,13 @@ def round_up_steps(plan: Plan, steps: int) -> int:
 
 def _lengthen(plan: Plan, penalty: Penalty | None) -> Plan:
     return replace(plan, steps=count_steps(plan, penalty))
+
+
+def _check_quota(scheme: Scheme, plan: Plan) -> None:
+    """Raises `InvalidSchemeError` if a run of the plan's length exceeds the policy."""
+    if (policy := scheme.policy) is not None:
+        scheme = replace(scheme, train=replace(scheme.train, steps=plan.steps))
+        check_total_bytes(scheme, plan, policy, evaluates=True)
 
 
 def _is_open(values: Values, prefix: str) -> bool:
@@ -232,4 +236,4 @@ def _estimate_penalty(scheme: Scheme, values: Values) -> Penalty | None:
         is_open = _is_open(values, f"replicas.{block.axis}.compression")
         if is_open and not knows_codec(scheme, block):
             return None
-    return estimate_penalty(scheme, skips_unknown=True)
+    return estimate_penalty(scheme)

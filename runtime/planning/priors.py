@@ -86,17 +86,11 @@ def list_exchanges() -> list[tuple[str, str]]:
     return exchanges
 
 
-def estimate_penalty(scheme: Scheme, *, skips_unknown: bool = False) -> Penalty | None:
-    """Returns the penalty of all of a scheme's exchanges together.
+def estimate_penalty(scheme: Scheme) -> Penalty:
+    """Returns the penalty of all of a legal scheme's exchanges together.
 
-    Args:
-        scheme: A legal scheme.
-        skips_unknown: Whether a topology, rule or codec like which nothing was measured
-            counts as free, so that the others can still be compared. It then only
-            raises the upper limit.
-
-    Returns:
-        None if there is such a part, unless it is skipped.
+    A topology, rule or codec like which nothing was measured counts as free, so that
+    the others can still be compared. It only raises the upper limit.
 
     Example:
         >>> estimate_penalty(Scheme("alone")).factor
@@ -111,8 +105,6 @@ def estimate_penalty(scheme: Scheme, *, skips_unknown: bool = False) -> Penalty 
     known = [part for part in parts if part is not None]
     if not parts:
         return EXACT
-    if len(known) < len(parts) and not skips_unknown:
-        return None
     excess = sum(part.excess for part in known)
     doubts = sum(part.doubts for part in known)
     doubts += scheme.train.optimizer.name not in ("adam", "adamw")

@@ -54,7 +54,7 @@ def test_a_thin_link_gets_rare_small_messages(call, file):
     report = ask(call, file)
     assert report["choice"] == {RULE: "local(every = 32)", CODEC: "int8"}
     first = report["ranking"][0]
-    steps = math.ceil(400 * first["penalty"]["factor"])
+    steps = 32 * math.ceil(400 * first["penalty"]["factor"] / 32)
     assert first["seconds"] == pytest.approx(steps * first["step"]["seconds"])
     assert first["money"] == pytest.approx(first["seconds"] / 3600 * 2 * 2)
     times = [each["seconds"] for each in report["candidates"]]
@@ -111,6 +111,16 @@ def test_the_printed_command_loads_the_choice_without_a_warning(call, file, rule
     assert [warning.message for warning in warnings] == []
     assert scheme.replicas[0].consistency.every == 32
     assert scheme.train.steps > 400
+
+
+def test_the_budget_holds_for_the_steps_of_the_printed_command(call, file):
+    fixed = "--engine", "mesh", "--set", f"{RULE}=local(every = 150)"
+    first = ask(call, file, *fixed)["ranking"][0]
+    _, _, err = call("plan", file, *fixed)
+    steps = int(err.partition("train.steps=")[2].split()[0])
+    assert steps % 150 == 0
+    budget = f"{0.99 * steps * first['step']['seconds']:f} s"
+    assert call("plan", file, *fixed, "--budget", budget)[0] == 1
 
 
 def test_a_file_that_was_edited_meanwhile_is_kept(call, file, monkeypatch):

@@ -3,8 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from diamond.compiler.plan import Agreement, Exchange, MeshAxis, Message, Plan
+from diamond.compiler.plan.plan import find_due_exchanges, list_step_variants
 from diamond.dsl.vocabulary import AllReduce, Local, NoCompression
 
 
@@ -39,6 +42,26 @@ def test_num_due_counts_the_steps_that_are_due(
         due = [step for step in range(steps) if exchange.pattern_at(step) is not None]
         assert exchange.num_due(steps) == len(due)
     assert exchange.first_due_step == (due[0] if due else None)
+
+
+@st.composite
+def _draw_exchange(draw) -> Exchange:
+    start, every = draw(st.integers(0, 20)), draw(st.integers(1, 6))
+    stop = draw(st.none() | st.integers(start + 1, 60))
+    return replace(
+        _exchange(start, stop, draw(st.integers(0, start)), every),
+        offset=draw(st.integers(0, 2 * every)),
+        delay=draw(st.integers(0, 2 * every)),
+        cycle=tuple(draw(st.lists(st.integers(0, 2), min_size=1, max_size=3))),
+    )
+
+
+@given(st.lists(_draw_exchange(), max_size=3), st.integers(0, 200))
+def test_step_variants_are_those_of_every_step_in_order(exchanges, steps) -> None:
+    named = tuple(replace(x, name=str(n)) for n, x in enumerate(exchanges))
+    plan = Plan("tiny", steps, 8, "fp32", exchanges=named)
+    seen = dict.fromkeys(find_due_exchanges(plan, step) for step in range(steps))
+    assert list_step_variants(plan) == tuple(seen)
 
 
 def test_turns_go_on_where_only_the_way_of_the_messages_changes() -> None:

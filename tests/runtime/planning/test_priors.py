@@ -31,9 +31,9 @@ def parse(rule, codec):
     return parse_term("consistency", rule), parse_term("compression", codec)
 
 
-def estimate(clauses, *overrides, task=TASK, **options):
+def estimate(clauses, *overrides, task=TASK):
     text = f"{task}replicas over site {{ {clauses} }}"
-    return estimate_penalty(load_text(text, overrides=overrides)[0], **options)
+    return estimate_penalty(load_text(text, overrides=overrides)[0])
 
 
 @pytest.mark.parametrize(
@@ -128,17 +128,13 @@ def test_skewed_data_raises_only_the_upper_limit():
     ],
 )
 def test_what_was_never_measured_is_unknown(clauses):
-    assert estimate(clauses) is None
-    partial = estimate(clauses, skips_unknown=True)
+    partial = estimate(clauses)
     assert "never measured" in partial.basis and partial.high > 3
 
 
 def test_an_unknown_part_leaves_the_others_comparable():
     short, long = (
-        estimate(
-            f"consistency = local(every = {n}, fragments = 2); compression = sign",
-            skips_unknown=True,
-        )
+        estimate(f"consistency = local(every = {n}, fragments = 2); compression = sign")
         for n in (2, 64)
     )
     assert 1 < short.factor < long.factor
