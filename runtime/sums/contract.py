@@ -51,6 +51,8 @@ class Columns(NamedTuple):
         classes: The name of each class index. Empty if the targets are numbers.
         categories: The values of each categorical column, in the order of indices.
         num_rows: Number of training rows of all sites.
+        shifts: What `scale = standard` subtracted from each feature, or else empty.
+        scales: What it then divided each by, or else empty.
     """
 
     features: tuple[str, ...]
@@ -58,6 +60,8 @@ class Columns(NamedTuple):
     classes: tuple[str, ...] = ()
     categories: Mapping[str, tuple[str, ...]] = {}
     num_rows: int = 0
+    shifts: tuple[float, ...] = ()
+    scales: tuple[float, ...] = ()
 
 
 class Sums(NamedTuple):
@@ -78,6 +82,8 @@ class Sums(NamedTuple):
             A held-out batch has `x`, `y`, and perhaps weights `w` with a mean near 1.
         report: Converts the means of `measure` to the reported metrics.
         max_passes: A bound on the number of passes that holds for all data, if any.
+        tabulate: `params -> records`, the table that a run ends with.
+        export: `params -> arrays`, the model without the state of its solver.
     """
 
     init: Callable[[int], Arrays]
@@ -90,6 +96,8 @@ class Sums(NamedTuple):
     )
     report: Callable[[dict[str, float]], dict[str, float]] = dict
     max_passes: int | None = None
+    tabulate: Callable[[Arrays], list[dict[str, Any]]] = lambda params: []
+    export: Callable[[Arrays], Arrays] = dict
 
 
 # Builds a built-in model from its term, the columns and `train.tolerance`. It raises

@@ -1,0 +1,95 @@
+"""`components`: the leading eigenvectors of the covariance matrix.
+
+One pass sums the matrix, and a second does so again if a column's mean is far larger
+than its spread. A site sends `(features + 1) * (features + 2) / 2` numbers a pass. As
+in scikit-learn, the largest entry of a component is positive.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.dsl.vocabulary.sums import Components
+from diamond.runtime.sums import moments
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
+
+
+def components(term: Components, columns: Columns, tolerance: float) -> Sums:
+    """Builds `components`. The solution is direct, and needs no tolerance."""
+    rank, width = term.rank, len(columns.features)
+    moments.check_unknowns(width)
+    if rank > width:
+        raise ValueError(f"`rank = {rank}` exceeds the {width} input columns: lower it")
+
+    def init(seed: int) -> Arrays:
+        shapes = {
+            "mean": width,
+            "components": (rank, width),
+            "variances": rank,
+            "shares": rank,
+        }
+        return {name: np.zeros(shape) for name, shape in shapes.items()}
+
+    def statistics(params: Arrays, rows: Rows) -> Arrays:
+        return {
+            "gram": moments.pack_gram(
+                moments.augment(rows.x, params["mean"]), rows.weights
+            )
+        }
+
+    def update(params: Arrays, totals: Arrays) -> Arrays:
+        gram = moments.unpack_gram(totals["gram"])
+        (mean, spread, is_accurate), scatter = moments.split_gram(params["mean"], gram)
+        if not is_accurate:
+            return params | {"mean": mean}
+        if not spread.any():
+            names = moments.name_columns(columns.features)
+            raise FitError(f"all rows have the same {names}: choose other `inputs`")
+        # LAPACK keeps the digits of small eigenvalues if the large columns come first.
+        order = np.argsort(-spread)
+        values, vectors = np.linalg.eigh(scatter[np.ix_(order, order)])
+        values, vectors = (
+            np.maximum(values[::-1], 0),
+            vectors[np.argsort(order), ::-1].T[:rank],
+        )
+        largest = vectors[np.arange(rank), np.abs(vectors).argmax(1)]
+        unbiased = columns.num_rows / max(columns.num_rows - 1, 1)
+        return {
+            "mean": mean,
+            "components": vectors * np.sign(largest)[:, None],
+            "variances": values[:rank] / gram[0, 0] * unbiased,
+            "shares": values[:rank] / values.sum(),
+        }
+
+    def predict(params: Any, x: jax.Array) -> jax.Array:
+        return jnp.asarray((x - params["mean"]) @ params["components"].T)
+
+    def measure(params: Any, batch: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+        restored = predict(params, batch["x"]) @ params["components"]
+        return {LOSS: jnp.sum((batch["x"] - params["mean"] - restored) ** 2, 1)}
+
+    def export(params: Arrays) -> Arrays:
+        shift, scale = moments.get_units(columns)
+        return params | {"mean": shift + scale * params["mean"], "scale": scale}
+
+    def tabulate(params: Arrays) -> list[dict[str, Any]]:
+        values = np.c_[params["variances"], params["shares"], params["components"]]
+        names = ("(variance)", "(share of variance)", *columns.features)
+        return moments.make_table(
+            names, {f"component_{k}": x for k, x in enumerate(values)}
+        )
+
+    return Sums(
+        init,
+        statistics,
+        update,
+        lambda _, params: bool(params["shares"].any()),
+        predict,
+        measure,
+        max_passes=4,
+        tabulate=tabulate,
+        export=export,
+    )

@@ -1,0 +1,102 @@
+"""`factors`: alternating least squares on the ratings of two categories.
+
+    minimize  sum_i w_i * ((r_i - u_i . v_i)^2 + l2 * (|u_i|^2 + |v_i|^2))
+
+Row i has the factors u_i of its user and v_i of its item. A pass solves for all users,
+and the next for all items. The penalty thus grows with the number of ratings, as in
+Zhou et al., "Large-scale parallel collaborative filtering for the Netflix prize"
+(2008).
+
+A site sends `max(users, items) * (rank + 1) * (rank + 2) / 2` numbers a pass. They are
+sums over one user's ratings, so they do not hide that user.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.dsl.vocabulary.sums import Factors
+from diamond.runtime.sums import moments
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, Rows, Sums
+
+SIDES = ("users", "items")
+
+
+def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
+    """Builds `factors`."""
+    rank, sizes = term.rank, [len(values) for values in columns.categories.values()]
+
+    def init(seed: int) -> Arrays:
+        # Most ratings are positive, and then so is the leading factor.
+        items = np.abs(np.random.default_rng(seed).normal(size=(sizes[1], rank)))
+        return {
+            "users": np.zeros((sizes[0], rank)),
+            "items": items / np.linalg.norm(items, axis=1, keepdims=True),
+            "is_rated": np.zeros((2, max(sizes))),
+            "mean": np.zeros(()),
+            "side": np.zeros(()),  # which the next pass solves for
+            "is_done": np.zeros(()),
+        }
+
+    def statistics(params: Arrays, rows: Rows) -> Arrays:
+        side, indices = int(params["side"]), rows.x.T.astype(np.intp)
+        weights = rows.weights * (indices >= 0).all(0)
+        own, other = np.maximum(indices[[side, 1 - side]], 0)
+        fixed = np.ascontiguousarray(params[SIDES[1 - side]][other].T)
+        weighted = fixed * weights
+
+        def add_up(values: moments.Array) -> moments.Array:
+            return np.bincount(own, values, max(sizes))
+
+        errors = np.einsum("kn,nk->n", fixed, params[SIDES[side]][own]) - rows.y
+        pairs = zip(*np.tril_indices(rank), strict=True)
+        return {
+            LOSS: errors**2 @ weights,
+            "ratings": rows.y @ weights,
+            "counts": add_up(weights),
+            "right": np.stack([add_up(each * rows.y) for each in weighted]),
+            "gram": np.stack([add_up(weighted[a] * fixed[b]) for a, b in pairs]),
+        }
+
+    def update(params: Arrays, totals: Arrays) -> Arrays:
+        side, counts = int(params["side"]), totals["counts"]
+        size, is_rated = sizes[side], params["is_rated"].copy()
+        is_rated[side] = counts > 0
+        ridge = term.l2 * np.where(counts > 0, counts, 1)[:size, None, None]
+        gram = moments.unpack_gram(totals["gram"].T[:size]) + ridge * np.eye(rank)
+        solved = np.linalg.solve(gram, totals["right"].T[:size, :, None])[..., 0]
+        change = solved - params[SIDES[side]]
+        fall = np.einsum("na,nab,nb->", change, gram, change)  # of the objective
+        return params | {
+            SIDES[side]: solved,
+            "is_rated": is_rated,
+            "mean": np.asarray(totals["ratings"] / counts.sum()),
+            "side": 1 - params["side"],
+            "is_done": np.array(side and fall <= tolerance * totals[LOSS], float),
+        }
+
+    def predict(params: Any, x: jax.Array) -> jax.Array:
+        """A user or an item without training rows gets the mean of all ratings."""
+        user, item = jnp.asarray(x).astype(int).T
+        users, items, is_rated = (jnp.asarray(params[k]) for k in (*SIDES, "is_rated"))
+        is_known = (x >= 0).all(1) & (is_rated[0, user] * is_rated[1, item] > 0)
+        return jnp.where(
+            is_known, jnp.sum(users[user] * items[item], 1), params["mean"]
+        )
+
+    def measure(params: Any, batch: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+        return {LOSS: (predict(params, batch["x"]) - batch["y"]) ** 2}
+
+    return Sums(
+        init,
+        statistics,
+        update,
+        lambda _, params: bool(params["is_done"]),
+        predict,
+        measure,
+        report=lambda means: means | {"rmse": means[LOSS] ** 0.5},
+        export=lambda params: {name: params[name] for name in (*SIDES, "mean")},
+    )

@@ -1,0 +1,129 @@
+"""`kmeans`: Lloyd's algorithm, from a start that is no one's row.
+
+    center_k <- mean of the rows that are nearest to center_k
+
+The usual starts draw rows, which would leave their site. Here the first pass sums the
+mean and spread of each column, and the centers start at random points around that mean.
+A center without rows moves next to that of the cluster with the largest squared error,
+and so splits it (Linde, Buzo and Gray, "An algorithm for vector quantizer design",
+1980).
+
+A site sends `clusters * (features + 2) + features + 1` numbers a pass.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.dsl.vocabulary.sums import KMeans
+from diamond.runtime.sums import moments
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
+
+# In standard deviations. Centers that start further out are often left without rows.
+RADIUS = 0.3
+
+
+def kmeans(term: KMeans, columns: Columns, tolerance: float) -> Sums:
+    """Builds `kmeans`."""
+    shape = (term.clusters, len(columns.features))
+
+    def init(seed: int) -> Arrays:
+        return {
+            "mean": np.zeros(shape[1]),
+            "centers": np.zeros(shape),  # relative to the mean
+            "sizes": np.zeros(shape[0]),
+            "directions": np.random.default_rng(seed).normal(size=shape),
+            "has_started": np.zeros(()),
+            "is_done": np.zeros(()),
+        }
+
+    def statistics(params: Arrays, rows: Rows) -> Arrays:
+        centers, x = params["centers"], rows.x - params["mean"]
+        nearest = (np.sum(centers**2, 1) / 2 - x @ centers.T).argmin(1)
+        offsets = x - centers[nearest]
+        weighted = offsets * rows.weights[:, None]
+        squares = weighted * offsets
+        return {
+            LOSS: squares.sum(),
+            "sizes": np.bincount(nearest, rows.weights, shape[0]),
+            "offsets": np.stack(
+                [np.bincount(nearest, x, shape[0]) for x in weighted.T], 1
+            ),
+            "errors": np.bincount(nearest, squares.sum(1), shape[0]),
+            "squares": squares.sum(0),
+        }
+
+    def update(params: Arrays, totals: Arrays) -> Arrays:
+        sizes = totals["sizes"]
+        if not params["has_started"]:  # All rows are in the first cluster.
+            mean, spread, is_accurate = moments.find_moments(
+                params["mean"], sizes[0], totals["offsets"][0], totals["squares"]
+            )
+            centers = RADIUS * spread * params["directions"] * is_accurate
+            return params | {
+                "mean": mean,
+                "centers": centers,
+                "has_started": np.array(is_accurate, float),
+            }
+        moves = totals["offsets"] / np.where(sizes > 0, sizes, 1)[:, None]
+        centers = params["centers"] + moves
+        radius = np.sqrt(totals[LOSS] / sizes.sum())
+        rounding = moments.ROUNDING * np.abs(centers).max()
+        is_still = np.abs(moves).max() <= tolerance * radius + rounding
+        errors = totals["errors"] - np.sum(moves * totals["offsets"], 1)
+        is_wide = errors > 1e-9 * totals["errors"] + sizes * rounding**2
+        empty, wide = (
+            np.flatnonzero(sizes == 0),
+            np.argsort(-errors * is_wide)[: is_wide.sum()],
+        )
+        if len(empty) and not len(wide) and is_still:
+            raise FitError(
+                f"the rows have only {shape[0] - len(empty):,} distinct values of "
+                f"{moments.name_columns(columns.features)}, too few for {shape[0]:,} "
+                "clusters: lower `clusters`"
+            )
+        for new, old in zip(empty, wide, strict=False):
+            direction = params["directions"][new] * np.sqrt(totals["squares"])
+            nudge = (
+                0.1
+                * np.sqrt(errors[old] / sizes[old])
+                * direction
+                / np.linalg.norm(direction)
+            )
+            centers[new], centers[old] = centers[old] + nudge, centers[old] - nudge
+        is_done = np.array(is_still and not len(empty), float)
+        return params | {"centers": centers, "sizes": sizes, "is_done": is_done}
+
+    def predict(params: Any, x: jax.Array) -> jax.Array:
+        centers = params["centers"]
+        return jnp.argmin(
+            jnp.sum(centers**2, 1) / 2 - (x - params["mean"]) @ centers.T, 1
+        )
+
+    def measure(params: Any, batch: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+        nearest = jnp.asarray(params["centers"])[predict(params, batch["x"])]
+        return {LOSS: jnp.sum((batch["x"] - params["mean"] - nearest) ** 2, 1)}
+
+    def export(params: Arrays) -> Arrays:
+        shift, scale = moments.get_units(columns)
+        centers = shift + scale * (params["mean"] + params["centers"])
+        return {"centers": centers, "sizes": params["sizes"]}
+
+    def tabulate(params: Arrays) -> list[dict[str, Any]]:
+        values = np.c_[params["sizes"], export(params)["centers"]]
+        clusters = {f"cluster_{k}": row for k, row in enumerate(values)}
+        return moments.make_table(("(size)", *columns.features), clusters)
+
+    return Sums(
+        init,
+        statistics,
+        update,
+        lambda _, params: bool(params["is_done"]),
+        predict,
+        measure,
+        tabulate=tabulate,
+        export=export,
+    )

@@ -1,0 +1,66 @@
+"""The losses of `linear` and `logistic`, with two derivatives for each row.
+
+Scores are `[outputs, rows]`. K classes have K - 1 outputs, which `contrasts` expands to
+K logits. That removes the direction in which all logits grow alike and nothing changes.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import numpy as np
+
+from diamond.runtime.sums.moments import Array
+
+
+class Derivatives(NamedTuple):
+    """The loss of each row, and its derivatives by the scores."""
+
+    losses: Array  # [rows]
+    slopes: Array  # [outputs, rows]
+    curvatures: Iterable[Array]  # [rows] for each pair of outputs in a lower triangle
+
+
+def make_contrasts(num_classes: int) -> Array:
+    """Returns `[classes, outputs]`, with orthonormal columns.
+
+    Of two classes, the first has the logit 0. The logits of more add up to 0 (Helmert's
+    contrasts). Both are scikit-learn's conventions, so a penalty means the same.
+    """
+    if num_classes == 2:
+        return np.array([[0.0], [1.0]])
+    sizes = np.arange(1, num_classes)
+    contrasts = np.tri(num_classes - 1, num_classes).T
+    contrasts[sizes, sizes - 1] = -sizes
+    return np.asarray(contrasts / np.sqrt(sizes * (sizes + 1)))
+
+
+def squared_error(scores: Array, y: Array) -> Derivatives:
+    """The derivatives are those of half the loss, as are those of the penalty."""
+    residuals = scores - y
+    return Derivatives(residuals[0] ** 2, residuals, [np.ones(len(y))])
+
+
+def cross_entropy(scores: Array, y: Array, contrasts: Array) -> Derivatives:
+    """The loss of a class index, in a form that overflows for no score."""
+    if len(contrasts) == 2:  # The same, with one exponential a row.
+        signs = 1.0 - 2.0 * y
+        errors = scores[0] * signs
+        odds = np.exp(-np.abs(errors))
+        larger = 1 / (1 + odds)
+        smaller = odds * larger
+        slopes = signs * np.where(errors > 0, larger, smaller)
+        losses = np.maximum(errors, 0) + np.log1p(odds)
+        return Derivatives(losses, slopes[None], [smaller * larger])
+    logits = contrasts @ scores
+    logits -= logits.max(0)
+    odds = np.exp(logits)
+    total = odds.sum(0)
+    probabilities = odds / total
+    means = contrasts.T @ probabilities
+    deviations = contrasts.T[:, :, None] - means[:, None]
+    curvatures = (
+        np.einsum("kn,kn,kn->n", probabilities, deviations[a], deviations[b])
+        for a, b in zip(*np.tril_indices(len(scores)), strict=True)
+    )
+    losses = np.log(total) - logits[y, np.arange(len(y))]
+    return Derivatives(losses, means - contrasts[y].T, curvatures)

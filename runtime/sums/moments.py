@@ -1,0 +1,112 @@
+"""Means and scatter from sums, in a way that survives columns with a large mean.
+
+`sum(x^2) - n * mean^2` cancels if the mean is far larger than the spread. So rows are
+summed about a center, which starts at zero. If that turns out to be too far from the
+mean, the model moves it there and repeats the pass.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.dsl.diagnostics.wording import join_words
+from diamond.runtime.sums.contract import Columns
+
+Array = NDArray[Any]
+# The share of a second moment that must be variance: at most three digits are lost.
+MIN_VARIANCE_SHARE = 1e-3
+# A spread under this fraction of the mean is the rounding error of that mean.
+ROUNDING = 1e-13
+MAX_NAMED_COLUMNS = 8
+# A matrix of this side takes 200 MB.
+MAX_UNKNOWNS = 5000
+
+
+class Moments(NamedTuple):
+    """The weighted mean and spread of the columns."""
+
+    mean: Array  # [features]
+    spread: Array  # [features]: the standard deviation, and 0 for a constant column
+    is_accurate: bool  # If not, the pass must be repeated about `mean`.
+
+
+def find_moments(center: Array, weight: float, sums: Array, squares: Array) -> Moments:
+    """Converts the sums of `x - center`, and of its squares."""
+    offset, second = sums / weight, squares / weight
+    variance = np.maximum(second - offset**2, 0)
+    varies = second > (ROUNDING * center) ** 2
+    is_accurate = bool((variance >= MIN_VARIANCE_SHARE * second)[varies].all())
+    return Moments(center + offset, np.sqrt(variance) * varies, is_accurate)
+
+
+def split_gram(center: Array, gram: Array) -> tuple[Moments, Array]:
+    """Returns the moments and the scatter matrix, from the sums of `augment`'s rows."""
+    weight, sums = gram[0, 0], gram[0, 1:]
+    moments = find_moments(center, weight, sums, np.diag(gram)[1:])
+    varies = moments.spread > 0
+    return moments, (gram[1:, 1:] - np.outer(sums, sums / weight)) * varies * varies[
+        :, None
+    ]
+
+
+def augment(x: Array, center: Array) -> Array:
+    """Returns `[1 + features, rows]`: ones for the intercept, then `x - center`."""
+    design = np.empty((1 + x.shape[1], len(x)))
+    design[0] = 1
+    np.subtract(x.T, center[:, None], out=design[1:])
+    return design
+
+
+def pack_gram(design: Array, weights: Array) -> Array:
+    """Returns the lower triangle of the weighted sum of the rows' outer products."""
+    return np.asarray((design * weights) @ design.T)[np.tri(len(design), dtype=bool)]
+
+
+def unpack_gram(triangle: Array) -> Array:
+    """Restores symmetric matrices from lower triangles along the last dim."""
+    side = int((2 * triangle.shape[-1]) ** 0.5)
+    rows, columns = np.tril_indices(side)
+    gram = np.empty((*triangle.shape[:-1], side, side))
+    gram[..., rows, columns] = gram[..., columns, rows] = triangle
+    return gram
+
+
+def check_unknowns(count: int) -> None:
+    """Raises `ValueError` if a square matrix of this side is too large to send."""
+    if count > MAX_UNKNOWNS:
+        raise ValueError(
+            f"the model has {count:,} unknowns, and a pass would sum the square of "
+            f"that (the limit is {MAX_UNKNOWNS:,}): use fewer columns, categories or "
+            "classes, or an `mlp`"
+        )
+
+
+def get_units(columns: Columns) -> tuple[Array, Array]:
+    """Returns `shift` and `scale`, such that a column holds `shift + scale * x`."""
+    ones = np.ones(len(columns.features))
+    return np.array(columns.shifts or 0 * ones), np.array(columns.scales or ones)
+
+
+def name_columns(names: Iterable[str]) -> str:
+    """Lists columns for a message.
+
+    Example:
+        >>> name_columns(["age", "dose"])
+        '`age` and `dose`'
+    """
+    words = list(names)
+    if len(words) <= MAX_NAMED_COLUMNS:
+        return join_words(words, "and")
+    listed = ", ".join(f"`{word}`" for word in words[:MAX_NAMED_COLUMNS])
+    return f"{listed} and {len(words) - MAX_NAMED_COLUMNS:,} more"
+
+
+def make_table(names: Sequence[str], values: dict[str, Array]) -> list[dict[str, Any]]:
+    """Returns a record for each name, with its entry of each array. NaN is None."""
+    return [
+        {"column": name}
+        | {key: None if np.isnan(x[i]) else float(x[i]) for key, x in values.items()}
+        for i, name in enumerate(names)
+    ]

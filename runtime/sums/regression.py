@@ -1,0 +1,332 @@
+"""`linear` and `logistic`: Newton's method on sums of gradients and Hessians.
+
+    minimize  sum_i w_i * loss_i(b + x_i W)  +  l2 / 2 * |W|^2
+
+The loss is half the squared error, or the cross-entropy. The first pass sums the
+moments of the columns, which give the least-squares solution, or for `logistic` that of
+linear discriminant analysis. Each further pass yields a Newton step. For `linear` that
+is iterative refinement, which restores the digits that the normal equations lose. A
+step that raises the objective is shortened, at the cost of a pass.
+
+A site sends the gradient and the Hessian's triangles: about `features^2 / 2` numbers a
+pass for each pair of outputs.
+
+The test for separation follows Albert and Anderson, "On the existence of maximum
+likelihood estimates in logistic regression models" (1984).
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.dsl.vocabulary.sums import Linear, Logistic
+from diamond.runtime.sums import likelihoods, moments
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
+from diamond.runtime.sums.moments import Array, name_columns
+
+# Columns are collinear if their correlation matrix has an eigenvalue under this.
+COLLINEAR = 1e-11
+# A direction separates if the rows that it moves away from their class are this
+# negligible beside those that it moves towards it.
+SEPARATING = 1e-6
+# Fits that exist have mostly ended by then, and never pay for the test.
+STEPS_BEFORE_SEPARATION_TEST = 5
+
+
+def regression(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
+    """Builds `linear` or `logistic`."""
+    contrasts = np.ones((1, 1))
+    if isinstance(term, Logistic):
+        if len(columns.classes) < 2:
+            raise ValueError(
+                f"`logistic` needs two classes, but `{columns.target}` has one"
+            )
+        moments.check_unknowns((1 + len(columns.features)) * (len(columns.classes) - 1))
+        contrasts = likelihoods.make_contrasts(len(columns.classes))
+    moments.check_unknowns(1 + len(columns.features))
+    model = _Regression(columns, term.l2, tolerance, contrasts)
+    return Sums(
+        model.init,
+        model.statistics,
+        model.update,
+        lambda _, params: bool(params["is_done"]),
+        model.predict,
+        model.measure,
+        max_passes=50 if model.has_classes else 8,
+        tabulate=model.tabulate,
+        export=model.export,
+    )
+
+
+@dataclass(frozen=True)
+class _Regression:
+    columns: Columns
+    l2: float
+    tolerance: float
+    contrasts: Array  # [classes, outputs], or [[1]] for `linear`
+
+    @property
+    def has_classes(self) -> bool:
+        return len(self.contrasts) > 1
+
+    @property
+    def reported(self) -> Array:
+        """The contrasts of the classes that have coefficients."""
+        return self.contrasts[1:] if len(self.contrasts) == 2 else self.contrasts
+
+    def init(self, seed: int) -> Arrays:
+        size, outputs = 1 + len(self.columns.features), self.contrasts.shape[1]
+        shapes = {
+            "center": size - 1,
+            "spread": size,  # 1 for the intercept, and 0 for a column that is left out
+            "weights": (size, outputs),  # of the rows of `moments.augment`
+            "step": (size, outputs),  # the last change of the weights
+            "errors": (size, len(self.reported)),  # in the columns' units; 0 if none
+            "objective": (),  # before that step
+            "descent": (),  # its fall, if it were linear in the step
+            "num_steps": (),
+            "is_done": (),
+        }
+        return {name: np.zeros(shape) for name, shape in shapes.items()}
+
+    def statistics(self, params: Arrays, rows: Rows) -> Arrays:
+        x, y, weights = rows
+        design = moments.augment(x, params["center"])
+        scores = params["weights"].T @ design
+        if self.has_classes:
+            losses, slopes, curvatures = likelihoods.cross_entropy(
+                scores, y, self.contrasts
+            )
+        else:
+            losses, slopes, curvatures = likelihoods.squared_error(scores, y)
+        sums = {
+            LOSS: losses @ weights,
+            "gradient": design @ (slopes * weights).T,
+            "hessian": np.stack(
+                [moments.pack_gram(design, c * weights) for c in curvatures]
+            ),
+        }
+        if not self.has_classes:
+            return sums | {"rows": np.array(np.count_nonzero(weights), float)}
+        sums["margins"] = np.zeros((2, 2))
+        if not self.l2 and params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST:
+            for row, direction in enumerate((scores, params["step"].T @ design)):
+                logits = self.contrasts @ direction
+                gains = (logits[y, np.arange(len(y))] - logits) * weights
+                sums["margins"][row] = -gains[gains < 0].sum(), gains[gains > 0].sum()
+        return sums | {"classes": np.bincount(y, weights, len(self.contrasts))}
+
+    def update(self, params: Arrays, totals: Arrays) -> Arrays:
+        if not params["num_steps"]:
+            return params | self._start(params["center"], totals)
+        weights, step = params["weights"], params["step"]
+        objective = totals[LOSS] + self.l2 / 2 * np.sum(weights[1:] ** 2)
+        if self.has_classes:
+            self._check_separation(params, totals["margins"])
+            rise, descent = objective - params["objective"], params["descent"]
+            if rise > 1e-10 * objective:  # Go back to the minimum of a parabola.
+                keep = np.clip(descent / (2 * (rise + descent)), 0.1, 0.5)
+                weights = weights - (1 - keep) * step
+                return params | {
+                    "weights": weights,
+                    "step": keep * step,
+                    "descent": keep * descent,
+                }
+        return params | self._take_newton_step(params, totals, objective)
+
+    def _start(self, center: Array, totals: Arrays) -> Arrays:
+        """Solves from the sums at weights of zero, where all rows curve alike."""
+        curvature = np.var(self.contrasts[:, 0]) if self.has_classes else 1
+        gram = moments.unpack_gram(totals["hessian"][0]) / curvature
+        (mean, spread, is_accurate), scatter = moments.split_gram(center, gram)
+        if not is_accurate:
+            return {"center": mean}
+        if not self.l2:
+            spread[self._find_references(mean, spread)] = 0
+        used, total, gradient = spread > 0, gram[0, 0], totals["gradient"]
+        scatter = scatter[np.ix_(used, used)]
+        self._check_collinearity(scatter, used)
+        cross = (np.outer(mean - center, gradient[0]) - gradient[1:])[used]
+        weights, ridge = np.zeros_like(gradient), self.l2 * np.eye(len(scatter))
+        if self.has_classes:
+            shares = totals["classes"] / total
+            if not shares.all():
+                raise FitError(
+                    f"class `{self.columns.classes[shares.argmin()]}` of "
+                    f"`{self.columns.target}` has no training row with a weight: "
+                    "delete its rows, or hold out fewer"
+                )
+            weights[0], weights[1:][used] = _discriminate(
+                scatter / total, cross / total, ridge / total, shares, self.contrasts
+            )
+        else:
+            weights[0] = -gradient[0] / total
+            weights[1:][used] = _solve(scatter + ridge, cross)
+        return {
+            "center": mean,
+            "spread": np.r_[1, spread],
+            "weights": weights,
+            "step": weights,
+            "objective": totals[LOSS],
+            "descent": np.abs(gradient[0] @ weights[0])
+            + np.sum(cross * weights[1:][used]),
+            "num_steps": np.ones(()),
+        }
+
+    def _take_newton_step(
+        self, params: Arrays, totals: Arrays, objective: Array
+    ) -> Arrays:
+        weights, spread = params["weights"], params["spread"][:, None]
+        size, outputs = weights.shape
+        used = np.repeat(spread > 0, outputs)
+        penalty = self.l2 * np.repeat(np.arange(size) > 0, outputs)
+        blocks = moments.unpack_gram(
+            moments.unpack_gram(totals["hessian"]).transpose(1, 2, 0)
+        )
+        hessian = blocks.transpose(0, 2, 1, 3).reshape(weights.size, -1) + np.diag(
+            penalty
+        )
+        inverse = np.zeros_like(hessian)
+        inverse[np.ix_(used, used)] = _solve(
+            hessian[np.ix_(used, used)], np.eye(used.sum())
+        )
+        gradient = totals["gradient"].ravel() + penalty * weights.ravel()
+        step = -(inverse @ gradient).reshape(weights.shape)
+        descent = -gradient @ step.ravel()
+
+        # The steps shrink ever faster, so the next one bounds the error that is left.
+        length, before = (np.linalg.norm(spread * x) for x in (step, params["step"]))
+        variance, unit = 1.0, 1.0
+        if not self.has_classes:
+            freedom = totals["rows"] - used.sum()
+            variance = max(totals[LOSS] - descent, 0) / freedom if freedom > 0 else 0
+            unit = np.hypot(
+                np.linalg.norm((spread * weights)[1:]),
+                np.sqrt(totals[LOSS] / hessian[0, 0]),
+            )
+        is_close = length**2 <= self.tolerance * unit * max(before, length)
+        is_rounding = 2 * length >= before and (
+            not self.has_classes or descent < 1e-16 * objective
+        )
+        covariance = (
+            inverse.reshape(size, outputs, size, outputs) * variance * (not self.l2)
+        )
+        covariance = np.einsum(
+            "iajb,ka,kb->kij", covariance, self.reported, self.reported
+        )
+        to_units = self._map_to_units(params)
+        variances = np.sum((to_units @ covariance) * to_units, -1).T
+        return {
+            "weights": weights + step,
+            "step": step,
+            "errors": np.sqrt(np.maximum(variances, 0)),
+            "objective": np.asarray(objective),
+            "descent": np.asarray(descent),
+            "num_steps": params["num_steps"] + 1,
+            "is_done": np.array(is_close or is_rounding, float),
+        }
+
+    def _find_references(self, mean: Array, spread: Array) -> list[int]:
+        """Returns the first value of each category, which the intercept stands for."""
+        references, end = [], len(mean)
+        for values in reversed(list(self.columns.categories.values())):
+            group = np.arange(end - len(values), end)
+            if abs(mean[group].sum() - 1) < COLLINEAR:  # No row lacks a value.
+                references += group[spread[group] > 0][:1].tolist()
+            end -= len(values)
+        return references
+
+    def _check_collinearity(self, scatter: Array, used: Array) -> None:
+        matrix = scatter + self.l2 * np.eye(len(scatter))
+        norms = np.sqrt(np.diag(matrix))
+        values, vectors = np.linalg.eigh(matrix / norms / norms[:, None])
+        is_involved = np.linalg.norm(vectors[:, values < COLLINEAR], axis=1) > 1e-4
+        if is_involved.any():
+            names = name_columns(np.array(self.columns.features)[used][is_involved])
+            raise FitError(
+                f"the columns {names} are collinear, so their coefficients are not "
+                f"determined: leave one out, or {'raise' if self.l2 else 'set'} `l2`"
+            )
+
+    def _check_separation(self, params: Arrays, margins: Array) -> None:
+        """The weights show complete separation, and the last step that of some rows."""
+        for name, (losses, gains) in zip(("weights", "step"), margins, strict=True):
+            if losses < SEPARATING * gains:
+                sizes = np.linalg.norm(params[name], axis=1)[1:] * params["spread"][1:]
+                order = np.argsort(-sizes)[: np.sum(sizes > 0.05 * sizes.max())]
+                raise FitError(
+                    f"the classes of `{self.columns.target}` are separated by "
+                    f"{name_columns(self.columns.features[i] for i in order)} in "
+                    "some or all rows, so the coefficients grow without bound: set "
+                    "`l2`, or leave out a column that gives the class away"
+                )
+
+    def _map_to_units(self, params: Arrays) -> Array:
+        """Returns the matrix that converts weights to the columns' own units."""
+        shift, scale = moments.get_units(self.columns)
+        matrix = np.diag(np.r_[1, 1 / scale])
+        matrix[0, 1:] = -params["center"] - shift / scale
+        return matrix
+
+    def predict(self, params: Any, x: jax.Array) -> jax.Array:
+        """Returns a number for each row, or a logit for each row and class."""
+        scores = (x - params["center"]) @ params["weights"][1:] + params["weights"][0]
+        return jnp.asarray(
+            scores @ self.contrasts.T if self.has_classes else scores[:, 0]
+        )
+
+    def measure(
+        self, params: Any, batch: Mapping[str, jax.Array]
+    ) -> dict[str, jax.Array]:
+        outputs, y = self.predict(params, batch["x"]), batch["y"]
+        if not self.has_classes:
+            return {LOSS: (outputs - y) ** 2}
+        losses = -jnp.take_along_axis(jax.nn.log_softmax(outputs), y[:, None], 1)[:, 0]
+        return {LOSS: losses, "accuracy": outputs.argmax(1) == y}
+
+    def export(self, params: Arrays) -> Arrays:
+        weights = self._map_to_units(params) @ params["weights"] @ self.reported.T
+        return {"intercept": weights[0], "coefficients": weights[1:].T}
+
+    def tabulate(self, params: Arrays) -> list[dict[str, Any]]:
+        weights = self._map_to_units(params) @ params["weights"] @ self.reported.T
+        errors = np.where(params["errors"] > 0, params["errors"], np.nan)
+        table = []
+        for k in range(weights.shape[1]):
+            values = {"coefficient": weights[:, k]}
+            values |= {} if self.l2 else {"standard_error": errors[:, k]}
+            label = (
+                {"class": self.columns.classes[k - weights.shape[1]]}
+                if self.has_classes
+                else {}
+            )
+            names = ("(intercept)", *self.columns.features)
+            table += [label | row for row in moments.make_table(names, values)]
+        return table
+
+
+def _solve(matrix: Array, right: Array) -> Array:
+    """Solves a positive semidefinite system whose columns may differ in scale."""
+    norms = np.sqrt(np.maximum(np.diag(matrix), 1e-300))[:, None]
+    damped = matrix / norms / norms.T + 1e-15 * np.eye(len(matrix))
+    return np.asarray(np.linalg.solve(damped, right / norms) / norms)
+
+
+def _discriminate(
+    covariance: Array, cross: Array, ridge: Array, shares: Array, contrasts: Array
+) -> tuple[Array, Array]:
+    """Returns the intercepts and weights that are exact for normal classes."""
+    codes = contrasts - shares @ contrasts
+    code_covariance = (codes.T * shares) @ codes
+    slopes = np.linalg.solve(code_covariance, cross.T).T
+    total = covariance + ridge / np.diag(code_covariance).mean()
+    # Of classes that hardly overlap, the variance within would give weights too large.
+    do_overlap = np.sum(_solve(total, slopes) * cross) < 0.7
+    weights = _solve(total - do_overlap * slopes @ cross.T, slopes)
+    logits = np.log(shares) - np.sum((slopes @ codes.T) * (weights @ codes.T), 0) / 2
+    centered = contrasts - contrasts.mean(0)
+    return np.linalg.lstsq(centered, logits - logits.mean())[0], weights
