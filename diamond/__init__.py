@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary.scheme import student_of as student_of
     from diamond.runtime.data.user_arrays import Padded as Padded
     from diamond.runtime.data.user_data import dataset as dataset
+    from diamond.runtime.sums.build import sums as sums
     from diamond.runtime.training.result import TrainingResult as TrainingResult
     from diamond.runtime.training.tensorboard import tensorboard as tensorboard
     from diamond.trained import export as export
@@ -60,6 +61,7 @@ _EXPORTS = {
     "dsl.vocabulary.hugging_face": ["read_transformer"],
     "runtime.data.user_arrays": ["Padded"],
     "runtime.data.user_data": ["dataset"],
+    "runtime.sums.build": ["sums"],
     "runtime.training.result": ["TrainingResult"],
     "runtime.training.tensorboard": ["tensorboard"],
     "trained": ["export", "predict", "sample"],

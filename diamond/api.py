@@ -25,6 +25,7 @@ from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.data import Dataset
@@ -41,6 +42,8 @@ from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.progress import NoProgress
 from diamond.runtime.progress_bar import open_progress
 from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.sums.build import name_user_sums
+from diamond.runtime.sums.contract import Sums
 from diamond.runtime.tasks.user_parts import UserParts
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
@@ -144,6 +147,11 @@ def compile(
     """
     root = to_local_path(root)
     _issue_warnings(verify_scheme(scheme))
+    if isinstance(model, Sums) or learns_by_sums(scheme.model):
+        raise ValueError(
+            "a step of learning by sums is a pass over the data, and no function of a "
+            "batch: use `diamond.run`"
+        )
     read_batch: Callable[[], Mapping[str, Any]] | None
     if batch is not None:
         data, template = None, make_template(batch)
@@ -207,7 +215,7 @@ def run(
     root: str | Path = ".",
     engine: str = "mesh",
     *,
-    model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | None = None,
+    model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | Sums | None = None,
     loss: Callable[[Any, Any], Any] | None = None,
     optimizer: optax.GradientTransformation | None = None,
     data: Dataset | None = None,
@@ -235,7 +243,7 @@ def run(
         root: Directory that the scheme's file paths are relative to.
         engine: `"mesh"` for the compiled program, or `"reference"` for the slow NumPy
             implementation that the compiler is tested against.
-        model: Replaces the scheme's model; see `compile`.
+        model: Replaces the scheme's model; see `compile`, or `diamond.sums`.
         loss: Replaces the scheme's loss; see `compile`.
         optimizer: Replaces the scheme's optimizer; see `compile`.
         data: Replaces the scheme's data. Create it with `diamond.dataset`.
@@ -272,6 +280,8 @@ def run(
         2
     """
     out, root = to_local_path(out), to_local_path(root)
+    if isinstance(model, Sums):
+        scheme, model = name_user_sums(scheme, model), None
     _issue_warnings(verify_scheme(scheme))
     if data is not None and not hasattr(data, "batch_at"):
         raise TypeError(

@@ -8,6 +8,7 @@ A scheme (a `.diamond` training configuration) can then contain
 hints. Registration is global and lasts until the process exits.
 """
 
+import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -16,9 +17,11 @@ from diamond.dsl.vocabulary.plugins import (
     PluginData,
     PluginLoss,
     PluginModel,
+    PluginSums,
     PluginTerm,
     make_term,
 )
+from diamond.dsl.vocabulary.sums import SumsModel
 from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry, find_term
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -29,7 +32,8 @@ def model(function: Function) -> Function:
 
     Args:
         function: An nnx module class, or a function that returns a module. It must
-            accept `rngs`. The other parameters become settings of the `model` block.
+            accept `rngs`. Or a function that returns `diamond.sums(...)`, and accepts
+            `columns` instead. The other parameters become settings of the block.
 
     Returns:
         `function`, unchanged.
@@ -42,13 +46,15 @@ def model(function: Function) -> Function:
         >>> import diamond
         >>> from flax import nnx
         >>> @diamond.model
-        ... def linear(outputs: int = 1, *, rngs: nnx.Rngs) -> nnx.Module:
+        ... def affine(outputs: int = 1, *, rngs: nnx.Rngs) -> nnx.Module:
         ...     return nnx.Linear(2, outputs, rngs=rngs)
         >>> from diamond.dsl.load import load_text
-        >>> load_text("model linear { outputs = 3 }")[0].model
-        Linear(outputs=3)
+        >>> load_text("model affine { outputs = 3 }")[0].model
+        Affine(outputs=3)
     """
-    return _register_term("model", function, PluginModel)
+    names = inspect.signature(function).parameters
+    is_sums = "columns" in names and "rngs" not in names
+    return _register_term("model", function, PluginSums if is_sums else PluginModel)
 
 
 def loss(function: Function) -> Function:
@@ -102,7 +108,8 @@ def _register_term(family: str, function: Function, base: type[PluginTerm]) -> F
     if violation is not None:
         raise ValueError(f"the name of a {family} {violation}")
     existing = find_term(name, family)
-    if existing is not None and not issubclass(existing.term, PluginTerm):
+    # Plugins had names such as `linear` before the models that learn by sums did.
+    if existing is not None and not issubclass(existing.term, PluginTerm | SumsModel):
         raise ValueError(f"`{name}` is the name of a built-in {family}: choose another")
     # Replace an earlier plugin of the same name, so that notebook cells can be rerun.
     other_entries = tuple(entry for entry in FAMILIES[family] if entry.name != name)

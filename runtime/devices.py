@@ -48,6 +48,7 @@ def prepare_devices(
     force_virtual: bool = False,
     num_processes: int = 1,
     with_twins: bool = False,
+    on_cpu: bool = False,
 ) -> "list[jax.Device]":
     """Initializes the JAX backend and returns the devices for a mesh.
 
@@ -62,6 +63,7 @@ def prepare_devices(
         num_processes: Number of processes connected through `jax.distributed`.
         with_twins: Whether to add a second CPU device per mesh device, which runs
             collectives concurrently with later steps. Ignored on accelerators.
+        on_cpu: Whether to return CPU devices, and leave JAX's default as it is.
 
     Returns:
         An equal number of devices from each process, ordered by JAX's process index:
@@ -98,11 +100,12 @@ def prepare_devices(
     if precision == "fp64":
         jax.config.update("jax_enable_x64", True)
     try:
-        devices = jax.devices()
+        devices = jax.devices("cpu" if on_cpu else None)
     except (RuntimeError, AssertionError) as error:
         platforms = os.environ.get("JAX_PLATFORMS")
         setting = f" (JAX_PLATFORMS={platforms})" if platforms else ""
         reason = f": {error}" if str(error) else ""
+        reason += "; add `cpu` to JAX_PLATFORMS" if on_cpu and platforms else ""
         raise SetupError(f"JAX found no device{setting}{reason}") from error
 
     platform = devices[0].platform
@@ -110,7 +113,7 @@ def prepare_devices(
     if platform == "cpu":
         num_local = num_virtual
     # On a TPU pod, JAX lists the devices of all hosts even if this process is alone.
-    own_index = jax.process_index()
+    own_index = jax.process_index(platform if on_cpu else None)
     indices = sorted({d.process_index for d in devices})
     if num_processes not in (1, len(indices)):
         raise SetupError(

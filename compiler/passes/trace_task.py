@@ -187,7 +187,9 @@ def _trace_shapes(
     params = _trace_init(task.init)
     tensors = _flatten_to_specs(params, task.dims)
     is_stacked = task.pipeline_parts is not None
-    if task.mask_trained is not None:
+    if (paths := task.exchanged) is not None:
+        tensors = tuple(replace(t, needs_gradient=t.path in paths) for t in tensors)
+    elif task.mask_trained is not None:
         pairs = zip(tensors, jax.tree.leaves(task.mask_trained(params)), strict=True)
         tensors = tuple(replace(t, needs_gradient=m, is_updated=m) for t, m in pairs)
     elif task.user_optimizer is not None:  # Built-in optimizers freeze nothing.

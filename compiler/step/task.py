@@ -189,6 +189,8 @@ class Task(NamedTuple):
         load_weights: Optionally replaces freshly initialized parameters or variables
             with pretrained ones, keeping their shardings. Called outside `jit`, also
             with sharded `ShapeDtypeStruct`s.
+        exchanged: The only parameters that have a gradient, by path, if the host
+            updates the others between steps.
     """
 
     init: Callable[[jax.Array], Params]
@@ -220,6 +222,7 @@ class Task(NamedTuple):
     has_block_loop: bool = False
     mask_trained: Callable[[Params], Any] | None = None
     sharded_optimizer: OptimizerFactory | None = None
+    exchanged: tuple[str, ...] | None = None
 
     @property
     def gathers_batch(self) -> bool:

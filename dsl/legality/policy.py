@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.roles import find_inter_site_axis, replicas_agree_after
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.sums import KMeans, learns_by_sums
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 from diamond.dsl.vocabulary.traits import is_streaming
@@ -44,6 +45,9 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
                 setting="every",
             )
     yield from check_data_kind(scheme, scheme.policy)
+    if learns_by_sums(scheme.model):
+        yield from _check_passes(scheme, scheme.policy)
+        return
     for segment in iter_segments(scheme, *CLAUSES):
         if segment.axis == axis.name:
             yield from _check_segment(scheme, scheme.policy, segment, axis.size)
@@ -78,6 +82,29 @@ def check_data_kind(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
                 f"the policy limits `{setting}`, which cannot be checked for this data",
                 ("data",),
                 f"`data table`, a .npz file, or a policy without `{setting}`",
+                setting,
+            )
+
+
+def _check_passes(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
+    """Checks learning by sums. The runtime counts a pass's `examples` and `rows`."""
+    codecs = {type(term) for term in policy.compression}
+    conflicts = {
+        "every": policy.every > 1 and "sends its sums at every step",
+        "compression": codecs
+        and NoCompression not in codecs
+        and "sends its sums without compression",
+        "rows": isinstance(scheme.model, KMeans)
+        and (policy.rows or 1) > 1
+        and "sends the sum of each cluster, which may have one row at a site",
+    }
+    for setting, conflict in conflicts.items():
+        if conflict:
+            yield _report_violation(
+                f"`{term_name(scheme.model)}` {conflict}, which the policy's "
+                f"`{setting}` does not allow",
+                ("model",),
+                f"another model, or a policy without `{setting}`",
                 setting,
             )
 

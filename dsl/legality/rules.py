@@ -31,6 +31,7 @@ from diamond.dsl.legality import (
     redundancy,
     sites,
     streaming,
+    sums,
     training,
 )
 from diamond.dsl.legality.finding import Finding, SchemePath
@@ -45,6 +46,7 @@ from diamond.dsl.legality.parallelism import (
 )
 from diamond.dsl.vocabulary.roles import has_ensemble
 from diamond.dsl.vocabulary.scheme import Scheme, drop_plugins, has_epochs, student_of
+from diamond.dsl.vocabulary.sums import learns_by_sums
 
 Rule = Callable[[Scheme], Iterator[Finding]]
 
@@ -167,6 +169,17 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     no_effect.check_codec_savings,
 )
 
+# All that applies to a model that learns by sums.
+SUMS_RULES: tuple[Rule, ...] = (
+    sums.check_sums,
+    *(
+        rule
+        for rule in GENERAL_RULES
+        if rule.__module__ in (mesh.__name__, data.__name__, sites.__name__)
+    ),
+    training.check_unreached_intervals,
+    policy.check_policy,
+)
 
 # These rules are skipped if the scheme counts in epochs, because the number of steps is
 # unknown until the data is opened.
@@ -194,11 +207,15 @@ def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
 
 def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     """Lazy version of `check_legality`, for callers that may stop early."""
+    yield from sums.check_other_models(scheme)
     # Plugins are opaque here, so treat them like parts supplied from Python.
     scheme = drop_plugins(scheme)
     # The other rules compare axes and phases pairwise and would be too slow.
     if size_errors := list(mesh.check_size_limits(scheme)):
         yield from size_errors
+        return
+    if learns_by_sums(scheme.model):
+        yield from _run_rules(SUMS_RULES, scheme)
         return
     yield from _run_rules(GENERAL_RULES, scheme)
     unimplemented_paths = {

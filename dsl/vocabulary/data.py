@@ -101,14 +101,14 @@ class Arrays(Term):
 
 @record
 class Table(Term):
-    """Tabular data for an `mlp`, in Parquet, Arrow, CSV, JSON Lines or libsvm files.
+    """Tabular data, in Parquet, Arrow, CSV, JSON Lines or libsvm files.
 
     Example:
         >>> data = Table("visits.csv", target="outcome", group="patient_id")
     """
 
     files: str = arg("file pattern or directory, relative to the scheme")
-    target: str = arg("target column", allows_bare_name=True)
+    target: str | None = _column_arg("targets; `kmeans` and `components` have none")
     batch: int = arg("global batch size", default=256, minimum=1)
     inputs: tuple[str, ...] = arg(
         "input columns, with `*` as a wildcard; defaults to all otherwise unused "

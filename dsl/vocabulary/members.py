@@ -22,6 +22,7 @@ from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS
 
@@ -87,6 +88,11 @@ def resize_members(scheme: Scheme, num_members: int) -> Scheme:
 def list_actor_problems(scheme: Scheme) -> list[str]:
     """Returns what keeps a complete group of members from running as actors."""
     problems = []
+    if learns_by_sums(scheme.model):
+        problems.append(
+            "learning by sums needs every member in every step, so actors gain "
+            "nothing; omit `--engine actors`"
+        )
     if scheme.policy:
         problems.append("`policy` is only supported by the mesh engine; remove it")
     if needs_server(find_outer_replicas(scheme)):

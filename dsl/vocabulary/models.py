@@ -11,6 +11,7 @@ from typing import Any
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.plugins import PluginModel
+from diamond.dsl.vocabulary.sums import SumsModel
 
 
 def _dropout_arg(location: str) -> Any:
@@ -191,4 +192,4 @@ class Lora(Term):
     )
 
 
-Model = Mlp | ConvNet | ResNet | Transformer | PluginModel
+Model = Mlp | ConvNet | ResNet | Transformer | PluginModel | SumsModel

@@ -49,6 +49,16 @@ class PluginModel(PluginTerm):
         return self.function(**self.arguments(), rngs=rngs)
 
 
+class PluginSums(PluginTerm):
+    """A function `(..., columns) -> diamond.sums(...)`."""
+
+    reserved_names: ClassVar = ("columns",)
+
+    def make_sums(self, columns: Any) -> Any:
+        """Returns the user's algorithm for data with these columns."""
+        return self.function(**self.arguments(), columns=columns)
+
+
 class PluginLoss(PluginTerm):
     """A function `(model, batch, ...) -> loss`."""
 
@@ -75,7 +85,7 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
 
     Args:
         function: The user's function or module class.
-        base: `PluginModel`, `PluginLoss` or `PluginData`.
+        base: `PluginModel`, `PluginSums`, `PluginLoss` or `PluginData`.
 
     Raises:
         ValueError: If a parameter is required but not configurable.

@@ -11,6 +11,7 @@ from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.plugins import PluginSums
 
 
 def _l2_arg() -> Any:
@@ -63,4 +64,9 @@ class Factors(Term):
     )
 
 
-SumsModel = Linear | Logistic | KMeans | Components | Factors
+SumsModel = Linear | Logistic | KMeans | Components | Factors | PluginSums
+
+
+def learns_by_sums(model: object) -> bool:
+    """Returns whether a scheme's model learns by sums, and not by gradient descent."""
+    return isinstance(model, SumsModel)

@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary import (
     parallelism,
     partition,
     redundancy,
+    sums,
 )
 from diamond.dsl.vocabulary import compression as codecs
 from diamond.dsl.vocabulary.arguments import Field, find_field
@@ -33,6 +34,11 @@ MODELS = (
     TermEntry("convnet", models.ConvNet),
     TermEntry("resnet", models.ResNet),
     TermEntry("transformer", models.Transformer),
+    TermEntry("linear", sums.Linear),
+    TermEntry("logistic", sums.Logistic),
+    TermEntry("kmeans", sums.KMeans),
+    TermEntry("components", sums.Components),
+    TermEntry("factors", sums.Factors),
 )
 ROPE_SCALING = (
     TermEntry("linear", models.LinearScaling, cites=("chen2023extending",)),

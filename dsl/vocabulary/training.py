@@ -77,7 +77,7 @@ class Train(Term):
         family="optimizer",
     )
     loss: Loss = arg("training loss", default=CrossEntropy(), family="loss")
-    steps: int = _duration_arg("optimizer steps", default=1000)
+    steps: int = _duration_arg("optimizer steps, or the most passes", default=1000)
     seed: int = arg(
         "seed for initialization, data order and noise", default=0, minimum=0
     )
@@ -143,6 +143,11 @@ class Train(Term):
         "checkpoint to keep besides the latest ones", default=None, family="keep"
     )
     stop: Patience | None = arg("early stopping rule", default=None, family="stop")
+    tolerance: float = arg(
+        "for a model that learns by sums, the change below which the run ends",
+        default=1e-10,
+        minimum=0.0,
+    )
 
 
 @record

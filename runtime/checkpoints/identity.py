@@ -33,6 +33,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.scheme import student_of
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints.layout import MESH_FIELD, drop_layout
 from diamond.runtime.data.dataset import CONTENTS_KEY, NUMBERED_FILE_KEY, Fingerprint
 from diamond.runtime.deprecated import update_stored_term
@@ -355,6 +356,8 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
         fields["train.adapt"] = to_text(train.adapt)
     if train.statistics != "batch":
         fields["train.statistics"] = train.statistics
+    if learns_by_sums(scheme.model):
+        fields["train.tolerance"] = str(train.tolerance)
     for clause in scheme.parallelism:
         fields[f"parallelism over {clause.axis}"] = to_text(clause.strategy)
     for block in scheme.replicas:

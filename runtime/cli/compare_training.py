@@ -28,7 +28,7 @@ from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.files import find_cache_directory
 from diamond.runtime.planning.calibration import find_machine
-from diamond.runtime.training.session import count_mesh_devices
+from diamond.runtime.training.options import count_mesh_devices
 
 JOURNAL = Path("runs/compare.jsonl")
 

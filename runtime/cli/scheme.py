@@ -10,9 +10,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
-from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary import Policy, Scheme, term_name
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.cli.output import print_diagnostics
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 if TYPE_CHECKING:
     from diamond.dsl.load import SourceMap
@@ -50,6 +51,16 @@ def load_scheme(
     if violations:
         raise SchemeError(violations, source)
     return scheme, source_map
+
+
+def refuse_sums(scheme: Scheme, command: str) -> None:
+    """Raises `InvalidSchemeError` for a command that concerns gradient descent."""
+    if learns_by_sums(scheme.model):
+        raise InvalidSchemeError(
+            f"`diamondc {command}` weighs ways to exchange gradients, but "
+            f"`{term_name(scheme.model)}` learns by sums, exactly and in one way: see "
+            "what that sends with `diamondc explain`"
+        )
 
 
 def load_policy(file: str | None) -> Policy | None:

@@ -17,6 +17,7 @@ from diamond.compiler.program.batches import cast_exactly
 from diamond.runtime.data.blocks import Array, BlockRows
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
+    NO_TRAINING_ROWS,
     Batch,
     Dataset,
     Fingerprint,
@@ -66,6 +67,8 @@ class ArrayDataset(OldDatasetNames):
     )
 
     def __post_init__(self) -> None:
+        if self.batch_size == 1 and not len(self.train_rows):
+            raise DataError(NO_TRAINING_ROWS)
         if self.batch_size > len(self.train_rows):
             raise DataError(
                 f"`batch = {self.batch_size}` exceeds the {self.num_examples:,} "

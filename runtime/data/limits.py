@@ -33,6 +33,7 @@ from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
@@ -180,6 +181,12 @@ class DataLimits:
     ) -> None:
         """Adds some of a site's `num_train` training rows, and some held-out ones."""
         tally.add(TRAINING, train)
+        required = max(policy.examples for policy in self.policies)
+        if learns_by_sums(self.scheme.model) and num_train < required:
+            raise DataError(
+                f"a pass has the site's {num_train:,} training rows, but the policy's "
+                f"`examples` requires {required:,}: {ADVICE[TRAINING]}"
+            )
         if len(held_out):
             tally.add(HELD_OUT, held_out)
         if len(train) and (num_examples := self._count_update_examples()):
@@ -244,6 +251,8 @@ class DataLimits:
         """Returns the fewest examples in an update, if a policy sets `rows`."""
         axis = find_inter_site_axis(self.scheme)
         if axis is None or all(policy.rows is None for policy in self.policies):
+            return None
+        if learns_by_sums(self.scheme.model):  # An update has all training rows.
             return None
         segments = [s for s in iter_segments(self.scheme) if s.axis == axis.name]
         num_steps = min(map(count_update_steps, segments), default=1)

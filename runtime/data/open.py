@@ -31,11 +31,13 @@ if TYPE_CHECKING:
 DEFAULT_CONTEXT = 128
 
 
-def scan_data(config: Table, root: Path, loss: Loss, log: LogFn) -> "ScannedTable":
+def scan_data(
+    config: Table, root: Path, loss: Loss, log: LogFn, model: Model | None = None
+) -> "ScannedTable":
     """Imports `scan_table` and calls it to compute a table's column statistics."""
     with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.data.table.open import scan_table
-    return scan_table(config, root, loss, log)
+    return scan_table(config, root, loss, log, model)
 
 
 @contextlib.contextmanager
@@ -87,7 +89,7 @@ def open_data(
         case Arrays():
             return open_arrays(config, root, seed, loss, log)
         case Table():
-            return scan_data(config, root, loss, log).open(seed, log)
+            return scan_data(config, root, loss, log, model).open(seed, log)
         case Text():
             context = DEFAULT_CONTEXT
             if isinstance(model, Transformer):

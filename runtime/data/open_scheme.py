@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table
-from diamond.dsl.vocabulary.losses import Loss
+from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
+from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.roles import (
     PARTY,
@@ -27,6 +28,7 @@ from diamond.dsl.vocabulary.roles import (
     get_partition,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.sums import Logistic, learns_by_sums
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
@@ -95,6 +97,7 @@ def open_scheme_data(
         >>> open_scheme_data(scheme, Path(".")).batch_at(0)["x"].shape
         (4, 8, 8, 1)
     """
+    scheme = _adapt_to_sums(scheme)
     config, seed, loss = scheme.data, scheme.train.seed, scheme.train.loss
     assert config is not None
     num_sites = count_sites(scheme)
@@ -115,7 +118,7 @@ def open_scheme_data(
     # Except with `files`, every process opens the full dataset and splits it.
     data: Dataset
     if isinstance(config, Table):
-        table = _scan_table(config, root, loss, log, limits)
+        table = _scan_table(scheme, config, root, log, limits)
         if partition is None:
             data = table.open(seed, log)
         else:
@@ -128,7 +131,7 @@ def open_scheme_data(
     if limits and isinstance(data, SiteDataset):
         read_row = table.make_row_reader() if isinstance(config, Table) else None
         for site in local_sites:
-            with _name_site_in_errors(site, num_sites):
+            with _name_site_in_errors(site, scheme):
                 limits.check_examples(data.datasets[site], read_row)
                 limits.check_weights(data.datasets[site])
     elif limits:
@@ -136,12 +139,31 @@ def open_scheme_data(
     return data
 
 
+def _adapt_to_sums(scheme: Scheme) -> Scheme:
+    """Returns the loss and batch for which learning by sums has its data read."""
+    config: Any = scheme.data
+    if not (
+        learns_by_sums(scheme.model) and isinstance(config, Table | Arrays | Digits)
+    ):
+        return scheme
+    has_names = isinstance(config, Table) and config.target_type == "names"
+    has_classes = isinstance(scheme.model, Logistic) or (
+        has_names and isinstance(scheme.model, PluginSums)
+    )
+    loss = CrossEntropy() if has_classes else MeanSquaredError()
+    # A batch of one row for each site is possible wherever a pass is.
+    config = dataclasses.replace(config, batch=count_sites(scheme))
+    train = dataclasses.replace(scheme.train, loss=loss)
+    return dataclasses.replace(scheme, data=config, train=train)
+
+
 def _scan_table(
-    config: Table, root: Path, loss: Loss, log: LogFn, limits: DataLimits | None
+    scheme: Scheme, config: Table, root: Path, log: LogFn, limits: DataLimits | None
 ) -> "ScannedTable":
     """Scans a table, and checks that its statistics may leave."""
+    loss = scheme.train.loss
     if limits is None:
-        return scan_data(config, root, loss, log)
+        return scan_data(config, root, loss, log, scheme.model)
     with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.data.table.limits import scan_within_limits
     return scan_within_limits(config, root, loss, log, limits)
@@ -174,6 +196,7 @@ def open_present_sites(
         DataError: If the data is invalid, a policy forbids its use, or a party's files
             are absent.
     """
+    scheme = _adapt_to_sums(scheme)
     config = scheme.data
     if isinstance(config, Table) and config.key is not None:
         # Parties have different columns, so none can substitute for another.
@@ -230,7 +253,7 @@ def _open_sites(
     if isinstance(scheme.data, Table):
         datasets = _open_tables(scheme, configs, root, log, gather_results, limits)
     for site, config in configs.items():
-        with _name_site_in_errors(site, num_sites):
+        with _name_site_in_errors(site, scheme):
             if site not in datasets:
                 datasets[site] = _open_other(scheme, config, root, log, limits)
             if limits:
@@ -247,15 +270,15 @@ def _open_tables(
     limits: DataLimits | None,
 ) -> dict[int, Dataset]:
     """Opens tables with merged statistics, so that all sites encode rows alike."""
-    seed, loss, num_sites = scheme.train.seed, scheme.train.loss, count_sites(scheme)
+    seed, num_sites = scheme.train.seed, count_sites(scheme)
     tables: dict[int, ScannedTable] = {}
     own: list[Any] = [None] * num_sites
 
     def scan_sites() -> list[Any]:
         # Files are read inside the gather, so that a failure reaches every process.
         for site, config in configs.items():
-            with _name_site_in_errors(site, num_sites):
-                tables[site] = _scan_table(config, root, loss, log, limits)
+            with _name_site_in_errors(site, scheme):
+                tables[site] = _scan_table(scheme, config, root, log, limits)
                 own[site] = tables[site].disclose()
         return own
 
@@ -269,7 +292,7 @@ def _open_tables(
     for site, table in tables.items():
         # All sites would log the same class names.
         site_log = log if table is first_table else no_log
-        with _name_site_in_errors(site, num_sites):
+        with _name_site_in_errors(site, scheme):
             datasets[site] = table.open(seed, site_log, stats)
     return datasets
 
@@ -332,10 +355,10 @@ def _make_site_config(config: Any, site: int, num_sites: int) -> Any:
 
 
 @contextlib.contextmanager
-def _name_site_in_errors(site: int, num_sites: int) -> Iterator[None]:
+def _name_site_in_errors(site: int, scheme: Scheme) -> Iterator[None]:
     try:
         yield
     except DataError as error:
-        raise DataError(
-            f"site {site}, which has 1/{num_sites} of each batch: {error}"
-        ) from error
+        share = f", which has 1/{count_sites(scheme)} of each batch"
+        share = "" if learns_by_sums(scheme.model) else share
+        raise DataError(f"site {site}{share}: {error}") from error

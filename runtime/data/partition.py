@@ -106,6 +106,12 @@ def partition_dataset(
         if min(map(len, train_rows)) >= site_batch_size:
             break
     else:
+        if site_batch_size == 1:
+            raise DataError(
+                f"`partition = {term_name(rule)}` leaves site "
+                f"{np.argmin(list(map(len, train_rows)))} no row to train on: use "
+                "fewer sites, or lower `held_out`"
+            )
         raise DataError(
             f"`partition = {term_name(rule)}` leaves a site with fewer examples than "
             f"its {site_batch_size} per batch: use a smaller batch or fewer sites"

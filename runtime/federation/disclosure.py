@@ -10,6 +10,7 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.policy import describe_statistics
+from diamond.runtime.sums.explain import describe_sums
 
 
 def describe_study(
@@ -57,7 +58,10 @@ def _describe_rounds(study: Study) -> list[str]:
     axis = plan.axes[0].name
     for exchange in plan.exchanges:
         num_due = exchange.num_due(plan.steps)
-        if exchange.agreement.axis == axis and num_due:
+        if exchange.agreement.axis == axis and study.session.passes:
+            first, *rest = describe_sums(study.session.passes)
+            lines += [f"in each pass until the model is done, {first}", *rest]
+        elif exchange.agreement.axis == axis and num_due:
             tensors = format_count(len(exchange.leaves), "tensor")
             codec = format_term(exchange.agreement.compression)
             lines.append(

@@ -19,6 +19,7 @@ from diamond.runtime.federation.protocol import is_count, is_finite
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Array, Layouts
 from diamond.runtime.islands.rounds.protocol import SHARE_STATE, Instruction
+from diamond.runtime.training.metrics import CONVERGED
 
 NOT_FINITE = "sent values that are not finite"
 MAX_SAVED_STEPS = 64
@@ -144,7 +145,10 @@ class RoundExpectations:
     def expect_done(self, instruction: Instruction) -> Expected:
         """Returns the message with which a site ends its round."""
         layouts = self._study.replica_layouts if instruction.sends_replica else []
-        return Expected("done", {"loss": _is_float}, layouts)
+        fields = {"loss": _is_float}
+        if self._study.session.passes:
+            fields[CONVERGED] = lambda value: type(value) is bool
+        return Expected("done", fields, layouts)
 
     def list_batches(self, step: int | None, group: tuple[int, ...]) -> list[Pieces]:
         """Returns the batches of collectives of the zero-based `step`, if any."""

@@ -83,8 +83,8 @@ class GuardedLink:
         elif message.kind == "done":
             self._awaited, self._has_sent_replica = "train", bool(message.arrays)
             # The loss of a single step would stand on fewer examples than an exchange.
-            losses = message.header["losses"]
-            header = {"kind": "done", "loss": fmean(losses)}
+            header = dict(message.header)
+            header["loss"] = fmean(header.pop("losses"))
             message = Message(header, message.arrays)
         self._link.send(message)
 
@@ -168,7 +168,8 @@ class GuardedLink:
         )
 
         if given.evaluates:
-            require(study.is_evaluated(step), f"an evaluation at step {step:,}")
+            is_due = study.is_evaluated(step, given.ends_run)
+            require(is_due, f"an evaluation at step {step:,}")
         if given.sends_state:
             is_common = replicas_agree_after(study.session.scheme, step)
             require(

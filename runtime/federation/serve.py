@@ -45,7 +45,7 @@ from diamond.runtime.stop_signals import record_stop_signals
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.evaluations import check_metrics
-from diamond.runtime.training.metrics import MetricsCallback
+from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
@@ -236,7 +236,7 @@ def _train(
     with open_journal(
         run,
         scheme,
-        study.session.plan.batch,
+        study.session.step_examples,
         progress,
         resume_step=max(saved_steps, default=0),
         callback=options.log,
@@ -256,7 +256,10 @@ def _train(
 
         log_event("started", sites=study.num_sites, least=min_sites)
         controller = RunController(
-            make_schedule(scheme.train), journal.metrics_log.evaluations, saved_steps
+            make_schedule(scheme.train),
+            journal.metrics_log.evaluations,
+            saved_steps,
+            converged_step=journal.metrics_log.converged_step,
         )
         coordinator = RoundCoordinator(
             replace(make_round_config(scheme, min_sites), has_sites=True),
@@ -277,6 +280,8 @@ def _train(
         )
         if signals and journal.saved_step < journal.num_steps:
             raise _make_interruption(record, signals[0])
+        if study.session.passes and controller.converged_step is None:
+            progress.note(NOT_CONVERGED)
         saved_steps = [step for step, _ in record.saved]
         result, _ = collect_result(journal, run, scheme.train, saved_steps)
         return encode_result(result, journal.metrics_log.evaluations)

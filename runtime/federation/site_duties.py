@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
-import jax
 import numpy as np
 
 from diamond.compiler.step.state import State
@@ -22,7 +21,7 @@ from diamond.runtime.islands.rounds.state_transfer import (
 )
 from diamond.runtime.progress import Progress
 from diamond.runtime.training.metrics import format_metrics
-from diamond.runtime.training.site_metrics import average_sums, sum_metrics
+from diamond.runtime.training.site_metrics import average_sums, make_site_measure
 
 
 class SiteDuties:
@@ -45,7 +44,7 @@ class SiteDuties:
     ) -> None:
         self._study, self._site, self._models = study, site, models
         self._program, self._progress = study.island.program, progress
-        self._measure = jax.jit(study.session.task.measure)
+        self._measure = make_site_measure(self._program)
 
     def announce(self) -> Message:
         """Tells what the site would train, and from which checkpoints it can."""
@@ -127,7 +126,7 @@ class SiteDuties:
         if isinstance(data, SiteDataset):
             rows = data.held_out_by_site()[self._site]
         params = program.local_params(state)
-        sums = sum_metrics(self._measure, params, examples, rows, program.plan.batch)
+        sums = self._measure(params, examples, rows)
         if metrics := average_sums(program.task, [sums]).overall:
             summary = format_metrics(metrics)
             self._progress.note(f"step {step:,}: held out at this site: {summary}")

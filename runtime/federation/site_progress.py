@@ -4,11 +4,11 @@ import time
 from statistics import fmean
 
 from diamond.runtime.federation.study import Study
-from diamond.runtime.islands.journal import LOG_INTERVAL_STEPS
+from diamond.runtime.islands.journal import choose_log_interval
 from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.progress import Progress
-from diamond.runtime.training.metrics import MetricsLog
+from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, MetricsLog
 
 
 class ProgressLink:
@@ -31,20 +31,34 @@ class ProgressLink:
             self._progress.note("ready; waiting for the next round")
         elif message.kind == "done" and self._step is not None:
             self._report(self._step, message.header["losses"])
+            if CONVERGED in message.header:  # A round of learning by sums has one step.
+                self._report_pass(self._step + 1, message.header[CONVERGED])
+
+    def _report_pass(self, step: int, is_done: bool) -> None:
+        if is_done:
+            self._log.write({"step": step, CONVERGED: True})
+        elif step == self._study.num_steps:
+            self._progress.note(NOT_CONVERGED)
 
     def _report(self, start: int, losses: list[float]) -> None:
         step = start + len(losses)
         self._losses += losses
         self._progress.advance(step)
+        session = self._study.session
         is_last = step == self._study.num_steps
-        if len(self._losses) >= (1 if is_last else LOG_INTERVAL_STEPS):
+        if len(self._losses) >= (1 if is_last else choose_log_interval(session.scheme)):
             now, loss = time.monotonic(), fmean(self._losses)
-            num_examples = len(self._losses) * self._study.island.program.plan.batch
+            num_examples = len(self._losses) * self._count_examples()
             rate = num_examples / (now - self._window_start)
             self._progress.report_metrics(loss, rate)
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
             self._log.write(record)
             self._losses, self._window_start = [], now
+
+    def _count_examples(self) -> int:
+        if (passes := self._study.session.passes) is None:
+            return self._study.island.program.plan.batch
+        return sum(data.num_examples or 0 for data in passes.data.datasets.values())
 
     def receive(self) -> Message:
         """Returns the next message."""

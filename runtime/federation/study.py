@@ -19,7 +19,8 @@ from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.step.state import State
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme, Table, members
-from diamond.dsl.vocabulary.roles import replicas_agree_after
+from diamond.dsl.vocabulary.roles import get_partition, replicas_agree_after
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints import leaves, resize
 from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.data.user_datasets import count_held_out
@@ -62,6 +63,8 @@ def _find_problems(scheme: Scheme) -> Iterator[str]:
         yield "the scheme has no `data` block"
     if isinstance(scheme.data, Table) and scheme.data.key is not None:
         yield "a table with a `key` needs `diamondc run`: its parties cannot be sites"
+    if learns_by_sums(scheme.model) and get_partition(scheme) is None:
+        yield "each site must add up rows of its own: add `partition = files` to `data`"
     if scheme.train.non_finite != "stop":
         yield "remove `train.non_finite`: a site whose values are not finite is dropped"
 
@@ -79,6 +82,7 @@ def plan_study(
         math.prod(axis.size for axis in scheme.mesh[1:]),
         precision=scheme.train.precision,
         force_virtual=is_traced,
+        on_cpu=learns_by_sums(scheme.model),
     )
     # A site has held its data against the policy while opening it.
     scheme = replace(scheme, policy=None)
@@ -123,8 +127,10 @@ class Study:
         is_inside = 0 < step < self.num_steps
         return self.has_exchange(step - 1) if is_inside else step in (0, self.num_steps)
 
-    def is_evaluated(self, step: int) -> bool:
+    def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
         """Returns whether the round that ends after `step` steps is evaluated."""
+        if ends_run and self.session.passes:  # Any step may be its last.
+            return True
         ends = (s for s in reversed(range(step)) if self.is_round_end(s))
         every = self.session.scheme.train.evaluate
         return step >= self.num_steps or crosses_multiple(next(ends, 0), step, every)
@@ -193,6 +199,7 @@ class Study:
     def sum_names(self) -> list[str]:
         """The values that an evaluation sums over a site's held-out examples."""
         task, shapes = self.session.task, self.session.data.example_shapes()
+        shapes = self.session.passes.row_shapes if self.session.passes else shapes
         return sorted(jax.eval_shape(task.measure, trace_model_state(task), shapes))
 
     @cached_property

@@ -12,8 +12,9 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import Fingerprint
@@ -31,6 +32,7 @@ from diamond.runtime.data.user_datasets import (
     flatten_dataset,
 )
 from diamond.runtime.federation.protocol import is_count
+from diamond.runtime.sums.columns import COLUMNS, describe_columns, read_columns
 
 Summary = dict[str, Any]
 # Both bound what a site can make its coordinator allocate.
@@ -54,13 +56,21 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> Summary:
     preprocessing = {} if has_private_files(scheme) else data.fingerprint.preprocessing
     text = json.dumps(preprocessing, sort_keys=True)
     shapes = data.example_shapes().items()
-    return {
+    summary = {
         "counts": [[a, b, list(by_class.items())] for a, b, by_class in counts],
         "classes": data.num_classes,
         "shapes": {name: [x.dtype.name, x.shape] for name, x in shapes},
         "template": template,
         "preprocessing": hashlib.sha256(text.encode()).hexdigest(),
     }
+    if learns_by_sums(scheme.model):  # The coordinator builds the model from these.
+        columns = describe_columns(scheme, data)._replace(num_rows=0)
+        # Arrays only number their classes, and a site may lack the highest.
+        is_table = isinstance(scheme.data, Table)
+        summary[COLUMNS] = (
+            columns if is_table else columns._replace(classes=())
+        )._asdict()
+    return summary
 
 
 def check_summary(summary: Any, num_sites: int) -> None:
@@ -68,7 +78,8 @@ def check_summary(summary: Any, num_sites: int) -> None:
     try:
         classes, counts = summary["classes"], summary["counts"]
         is_valid = (
-            summary.keys() == _KEYS
+            summary.keys() - {COLUMNS} == _KEYS
+            and (COLUMNS not in summary or read_columns(summary))
             and (classes is None or is_count(classes, MAX_CLASSES))
             and len(counts) in (1, num_sites)
             and all(
@@ -111,7 +122,7 @@ def find_difference(summary: Summary, other: Summary, other_site: int) -> str | 
         )
     if (summary["classes"] is None) != (other["classes"] is None):
         return f"has another kind of target than site {other_site}: classes or numbers"
-    if summary["preprocessing"] != other["preprocessing"]:
+    if any(summary.get(key) != other.get(key) for key in ("preprocessing", COLUMNS)):
         return (
             f"has other classes, statistics or tokens than site {other_site}; tables "
             "merge theirs under `partition = files`"
@@ -149,6 +160,8 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[Summary]) -> Dataset:
         }
 
     classes, fingerprint = _count_classes(summaries), Fingerprint({})
+    if COLUMNS in first:
+        fingerprint = Fingerprint({}, preprocessing={COLUMNS: first[COLUMNS]})
     if first["template"] is not None:
         held_out = make_batch(0, slice(counts[0].num_held_out))
         num_train = counts[0].num_train or None

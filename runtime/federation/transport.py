@@ -194,7 +194,8 @@ class SiteTransport:
         return replace(
             given,
             saves=(given.saves or is_timed) and given.step > 0,
-            evaluates=given.evaluates and study.is_evaluated(given.step),
+            evaluates=given.evaluates
+            and study.is_evaluated(given.step, given.ends_run),
             sends_replica=end is not None and study.needs_mean(end),
         )
 
@@ -263,7 +264,7 @@ class SiteTransport:
                     return
             case "done":
                 losses = [header["loss"]] * len(site.instruction.shard_ids)
-                message = Message({"kind": "done", "losses": losses}, message.arrays)
+                message = Message({**header, "losses": losses}, message.arrays)
         self._deliveries.append((member, message))
 
     def _record_checkpoint(self, site: _Member) -> bool:

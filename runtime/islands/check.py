@@ -13,6 +13,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     members,
 )
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.processes.elastic import find_size_problem
@@ -43,6 +44,8 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
 
 def find_group_problem(scheme: Scheme, size: int) -> str | None:
     """Returns why `size` members cannot form a group, or None if they can."""
+    if learns_by_sums(scheme.model) and size < scheme.mesh[0].size:
+        return "learning by sums needs the rows of all"
     return find_size_problem(members.resize_members(scheme, size), size)
 
 

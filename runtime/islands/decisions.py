@@ -52,6 +52,10 @@ class Decisions:
             fields["stops_early"] = reason
         return {"step": step, "steps": self.num_steps, **fields}
 
+    def converge(self, step: int) -> None:
+        """Ends the run at `step`, after which a model that learns by sums is done."""
+        self.num_steps = self.controller.converged_step = step
+
     def plan(
         self, before: int, after: int, *, ends_run: bool = False
     ) -> dict[str, Any]:

@@ -14,6 +14,7 @@ process that trains one replica), and "lot" is the id of a batch shard.
     running, gone      a member's process started or exited
     joined, lost       a rank was filled or vacated
     late               a quorum exchanged without a rank
+    converged          a model that learns by sums is done, which ends the run
     measured, saved    an evaluation or a checkpoint completed
 """
 
@@ -26,11 +27,13 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_batch_shards
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.event_log import Event, EventLog, iter_events
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.progress import Progress
 from diamond.runtime.run_layout import EVENTS_FILE, RunDirectory
 from diamond.runtime.training.metrics import (
+    CONVERGED,
     Metrics,
     MetricsCallback,
     MetricsLog,
@@ -39,6 +42,11 @@ from diamond.runtime.training.metrics import (
 from diamond.runtime.training.site_metrics import find_worst_site
 
 LOG_INTERVAL_STEPS = 10
+
+
+def choose_log_interval(scheme: Scheme) -> int:
+    """Returns the steps between two records of the loss. A pass gets one of its own."""
+    return 1 if learns_by_sums(scheme.model) else LOG_INTERVAL_STEPS
 
 
 class Journal:
@@ -68,7 +76,7 @@ class Journal:
         self._progress = progress
         self._axis = scheme.mesh[0]
         self._num_shards = count_batch_shards(scheme)
-        self._batch_size = batch_size
+        self._batch_size, self._log_every = batch_size, choose_log_interval(scheme)
         # The metrics log stores the mean per member, while this is the total.
         self._sent_bytes = log.sent_bytes[self._axis.name] * self._axis.size
         self._losses: list[float] = []
@@ -121,6 +129,9 @@ class Journal:
                 note(f"{subject} is late; exchanging without it")
             case "measured" if fields["metrics"]:
                 self._log_evaluation(step, fields["metrics"], fields.get("sites", []))
+            case "converged":
+                self.num_steps = step
+                self.metrics_log.write({"step": step, CONVERGED: True})
             case "saved":
                 self.saved_step = step
 
@@ -168,7 +179,7 @@ class Journal:
             self.steps_per_second = (step - first_step) / seconds
         self._losses += [loss for member_losses in losses for loss in member_losses]
         # There is one loss per batch shard.
-        is_due = len(self._losses) >= LOG_INTERVAL_STEPS * self._num_shards
+        is_due = len(self._losses) >= self._log_every * self._num_shards
         if is_due or step == self.num_steps:
             self._flush_losses()
 

@@ -49,7 +49,7 @@ def describe_statistics(
     subject = ""
     if isinstance(config, Table) and "layout" in preprocessing:
         layout, stats = preprocessing["layout"], preprocessing["survey"]
-        columns = [*layout.numbers, *layout.categories, layout.target]
+        columns = layout.names
         lines.append(f"the names of {_list_names(columns, 'column')}")
         if stats.counts:
             listing = _list_names(layout.numbers, "column")

@@ -33,6 +33,7 @@ class RunController:
         evaluations: Held-out metrics from before the run was resumed, by step.
         saved_steps: The checkpoints that it has found.
         skipped: The batches that it has skipped so far.
+        converged_step: The step after which a model that learns by sums is done.
 
     Example:
         >>> from diamond.dsl.vocabulary.evaluation import Best, Patience
@@ -53,7 +54,9 @@ class RunController:
         evaluations: Mapping[int, LoggedMetrics] | None = None,
         saved_steps: Iterable[int] = (),
         skipped: SkippedBatches | None = None,
+        converged_step: int | None = None,
     ) -> None:
+        self.converged_step = converged_step
         self.schedule = schedule
         self.evaluations = dict(evaluations or {})
         self.saved_steps = set(saved_steps)
@@ -72,6 +75,8 @@ class RunController:
     @property
     def stop_reason(self) -> str | None:
         """Why the run ends at its latest evaluation, or None if it goes on."""
+        if self.converged_step is not None:
+            return "the model has converged"
         patience = self.schedule.stop
         if patience is None or not should_stop_early(self.evaluations, patience):
             return None
@@ -98,6 +103,8 @@ class RunController:
 
     def rewind(self, step: int) -> None:
         """Forgets what came after `step`, from which training continues."""
+        if (self.converged_step or 0) > step:
+            self.converged_step = None
         self.evaluations = {k: v for k, v in self.evaluations.items() if k <= step}
         self.saved_steps = {saved for saved in self.saved_steps if saved <= step}
 

@@ -11,6 +11,7 @@ with its own data, as in federated learning.
 """
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -22,15 +23,17 @@ from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.runtime.data import Batch, DataError, Dataset, Prefetcher
 from diamond.runtime.failures import RunError, RunInterruptedError
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.processes.peers import fail_together
+from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.progress import UNKNOWN_WORK, ExampleWork, NoProgress, Progress
 from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.sums.passes import Passes
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import (
+    CONVERGED,
+    NOT_CONVERGED,
     RESTARTS_COMPARISON,
     MetricsLog,
     NullMetricsLog,
@@ -64,6 +67,7 @@ def train(
     name: str | None = None,
     inputs: Mapping[str, Any] | None = None,
     work: ExampleWork = UNKNOWN_WORK,
+    passes: Passes | None = None,
 ) -> TrainingResult:
     """Trains to completion, resuming from the latest checkpoint if there is one.
 
@@ -81,6 +85,7 @@ def train(
         name: If given, the run is described anew once its checkpoint is accepted.
         inputs: `Session.inputs`, to keep beside the checkpoints that they belong to.
         work: What an example amounts to, for reporting the throughput.
+        passes: The host's part of each step, if the model learns by sums.
 
     Returns:
         The final metrics and the location of the final checkpoint.
@@ -97,6 +102,7 @@ def train(
 
     progress = progress or NoProgress()
     batch_size = next(iter(dataset.example_shapes().values())).shape[0]
+    batch_size = passes.columns.num_rows if passes else batch_size
     fingerprint = dataset.fingerprint
     frozen = find_frozen_tensors(engine.plan) if isinstance(engine, Program) else ()
     checkpointer = Checkpointer(
@@ -177,6 +183,7 @@ def train(
             stop_requests=StopRequests(
                 schedule, signals, consensus, restorer.skipped, peers.num_processes
             ),
+            passes=passes,
             evaluate=evaluate or evaluate_overall,
             controller=RunController(
                 schedule, dict(evaluations), checkpointer.saved_steps, restorer.skipped
@@ -200,6 +207,7 @@ class _Loop:
     peers: Peers
     signals: SignalListener
     stop_requests: StopRequests
+    passes: Passes | None
     evaluate: EvaluateFn
     controller: RunController
     check_until: int = 0  # Up to this step, the state is checked after every step.
@@ -227,7 +235,7 @@ class _Loop:
         step = int(state.step)
         rate = (step - first_step) / self.loss_tracker.stopwatch.total_seconds
         if step == first_step:
-            store.best_step = self._find_saved_best()
+            store.best_step = self.restorer.find_saved_best(self.controller)
         evaluations = self.controller.evaluations
         best = {} if store.best_step is None else evaluations[store.best_step]
         return TrainingResult(
@@ -251,7 +259,8 @@ class _Loop:
         step = int(state.step)
         self.progress.start(step, self.schedule.total_steps)
         # A run that has already stopped early must not continue when it is resumed.
-        end = step if self._should_stop_early() else self.schedule.total_steps
+        has_ended = self._should_stop_early() or self._is_done(state)
+        end = step if has_ended else self.schedule.total_steps
         prefetcher = Prefetcher(self._read_batch, step, end)
         final_evaluation = None
         try:
@@ -261,6 +270,9 @@ class _Loop:
                     step = int(state.step)
                     if step <= self.check_until:
                         self.checkpointer.check_finite(state)
+                    if self._is_done(state):
+                        self.log.write({"step": step, CONVERGED: True})
+                        break
                     due = self.controller.find_due(step - 1, step)
                     # The final step is saved and evaluated after the loop.
                     if due.evaluates and step < end:
@@ -272,6 +284,8 @@ class _Loop:
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
             self._save_and_wait(state)
+            if self.passes and not self._is_done(state):
+                self.progress.note(NOT_CONVERGED)
             with self.signals.exit_immediately():
                 return state, final_evaluation or self._evaluate(state)
         except DataError as error:
@@ -280,6 +294,9 @@ class _Loop:
             if step > 0 and self.stop_requests.stop_without_data(step):
                 self._save(state)
             raise RunError(f"{error}; {self.checkpointer.describe_latest()}") from error
+
+    def _is_done(self, state: Any) -> bool:
+        return self.passes is not None and self.passes.is_done(state)
 
     def _read_batch(self, step: int) -> Batch:
         return self.dataset.batch_at(self.restorer.skipped.batch_index(step))
@@ -296,8 +313,12 @@ class _Loop:
                 if step == (self.checkpointer.latest_step or 0):
                     self.checkpointer.wait()
                     stack.enter_context(self.signals.exit_immediately())
-            state, outputs = self.engine.step(state, batch)
-        self.loss_tracker.add(step + 1, outputs)
+            if not self.passes:
+                state, outputs = self.engine.step(state, batch)
+        if self.passes:  # Compiling takes no time beside a pass, which is no pause.
+            gather = functools.partial(gather_results, self.peers)
+            state, outputs = self.passes.step(state, batch, self.engine.step, gather)
+        self.loss_tracker.add(step + 1, outputs, logs_now=self.passes is not None)
         self.profiler.finish_if_due(state)
         return state
 
@@ -325,16 +346,6 @@ class _Loop:
             self.checkpointer.store.best_step = step
             self._save(state)
         return Evaluation(metrics, site_metrics)
-
-    def _find_saved_best(self) -> int | None:
-        """Returns the step that `export` will use, if this process has saved none."""
-        keep = self.restorer.read_saved_keep()
-        if keep != self.schedule.keep:
-            self.progress.note(
-                "the new `keep` takes effect with the next checkpoint: raise `steps`"
-            )
-        evaluations, steps = self.controller.evaluations, self.controller.saved_steps
-        return find_best_step(evaluations, keep, steps) if keep else None
 
     def _should_stop_early(self) -> bool:
         """Returns whether the patience is exhausted, and tells the user if so."""

@@ -51,12 +51,15 @@ class LossTracker:
     _steps_since_lap: int = 0
     _examples_per_second: float = 0.0
 
-    def add(self, step: int, outputs: Mapping[str, Any]) -> None:
+    def add(
+        self, step: int, outputs: Mapping[str, Any], *, logs_now: bool = False
+    ) -> None:
         """Buffers a newly dispatched step, flushing the earlier ones if they are due.
 
         Args:
             step: One-based index of the step. Steps must be added consecutively.
             outputs: Arrays for `"loss"` and any auxiliary metrics, possibly not ready.
+            logs_now: Whether the step has finished, and is to be logged at once.
         """
         self._steps_since_lap += 1
         if self._pending:
@@ -69,6 +72,8 @@ class LossTracker:
             is_ready = not hasattr(loss, "is_ready") or loss.is_ready()
             self.flush(steps_in_flight=0 if is_ready else 1)
         self._pending[step] = dict(outputs)
+        if logs_now:
+            self.flush()
 
     def flush(self, steps_in_flight: int = 0) -> None:
         """Waits for the buffered steps and logs their mean over steps and processes.

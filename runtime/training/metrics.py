@@ -28,6 +28,12 @@ from diamond.runtime.untrusted_json import parse_json, to_json_line
 MAX_FILE_BYTES = 2**30
 # Marks a change of settings after which evaluations measure something else.
 RESTARTS_COMPARISON = "restarts_comparison"
+# Marks the step after which a model that learns by sums is done.
+CONVERGED = "converged"
+NOT_CONVERGED = (
+    "warning: the model has not converged: raise `train.steps` to continue, or start "
+    "anew with a larger `tolerance`"
+)
 Metrics = dict[str, float]
 Record = dict[str, Any]
 MetricsCallback: TypeAlias = Callable[[dict[str, float], int], object]
@@ -49,6 +55,7 @@ class MetricsLog:
         last_loss: The most recently logged training loss, or None.
         evaluations: The held-out metrics that can be compared, keyed by step.
         sent_bytes: Cumulative bytes per mesh axis, as of the last training record.
+        converged_step: The step at which the model was done before resuming, or None.
 
     Raises:
         SetupError: If the file cannot be read or written.
@@ -113,6 +120,7 @@ class MetricsLog:
         losses = [record["loss"] for record in records if "loss" in record]
         self.last_loss: float | None = losses[-1] if losses else None
         self.evaluations = extract_evaluations(records)
+        self.converged_step = find_converged_step(records)
         return records
 
     def __enter__(self) -> "MetricsLog":
@@ -246,6 +254,11 @@ def extract_evaluations(
         if isinstance(record.get("evaluation"), dict):
             evaluations[record["step"]] = record["evaluation"]
     return evaluations
+
+
+def find_converged_step(records: Iterable[Record]) -> int | None:
+    """Returns the step after which a model that learns by sums was done, if any."""
+    return next((record["step"] for record in records if record.get(CONVERGED)), None)
 
 
 def flatten_numbers(record: Mapping[str, Any]) -> dict[str, float]:

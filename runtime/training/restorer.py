@@ -26,7 +26,9 @@ from diamond.runtime.progress import Progress
 from diamond.runtime.run_layout import RunDirectory
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.comparability import count_examples, measures_differently
+from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import SkippedBatches
 
@@ -111,7 +113,17 @@ class Restorer:
         examples = {"examples": step * self._batch_size + self._extra_examples}
         return self._meta | self.skipped.to_meta() | examples
 
-    def read_saved_keep(self) -> Best | None:
+    def find_saved_best(self, controller: RunController) -> int | None:
+        """Returns the step that `export` will use, if this process has saved none."""
+        keep = self._read_saved_keep()
+        if keep != self._schedule.keep:
+            self._progress.note(
+                "the new `keep` takes effect with the next checkpoint: raise `steps`"
+            )
+        evaluations, steps = controller.evaluations, controller.saved_steps
+        return find_best_step(evaluations, keep, steps) if keep else None
+
+    def _read_saved_keep(self) -> Best | None:
         """Returns the `keep` of the latest checkpoint, which inference goes by."""
         step = self._checkpointer.latest_step
         meta = {} if step is None else self._store.metadata(step)

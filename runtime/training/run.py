@@ -89,6 +89,11 @@ def run_session(
     """
     scheme, peers = session.scheme, session.peers
     assert session.engine is not None
+    if may_change and session.passes:
+        raise failures.SetupError(
+            "--change has no meaning for learning by sums, whose result does not "
+            "depend on earlier runs: omit it, and choose another output directory"
+        )
     if may_resize:
         check_partition(scheme)
     policies = dict(policies or {})
@@ -135,6 +140,8 @@ def run_session(
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         digests = session.data.fingerprint.digests
         meta = describe_run(scheme, session.engine, digests, session.user_parts)
+        if session.passes:
+            meta["way_out"] = "choose another output directory"
         engine: Program | ReferenceEngine
         if session.engine == "mesh":
             engine = session.program
@@ -168,6 +175,7 @@ def run_session(
             name=scheme.name,
             inputs=session.inputs,
             work=measure_example(session, devices),
+            passes=session.passes,
         )
         student = None
         if scheme.distill is not None:
@@ -180,7 +188,8 @@ def _count_loss_steps(session: Session, policies: Iterable[Policy]) -> int:
     """Returns the fewest steps whose mean loss may leave this process."""
     axis = find_inter_site_axis(session.scheme)
     min_rows = max((policy.rows or DEFAULT_ROWS for policy in policies), default=1)
-    if axis is None or session.peers.num_processes == 1:
+    # The loss of a pass is that of all rows of all sites.
+    if axis is None or session.passes or session.peers.num_processes == 1:
         return 1
     # The end of one epoch may have the same rows as the start of the next.
     return math.ceil((2 * min_rows - 1) * axis.size / session.plan.batch)

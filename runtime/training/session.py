@@ -7,9 +7,8 @@ and the program (the compiled JAX step), so each command only pays for what it u
 """
 
 import functools
-import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -42,6 +41,7 @@ from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Epochs, Policy, Quorum, Scheme, Table
 from diamond.dsl.vocabulary.roles import count_sites, find_site_axis
 from diamond.dsl.vocabulary.scheme import student_of
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime import devices, targets
 from diamond.runtime.checkpoints.identity import describe_settings
 from diamond.runtime.data import Dataset, format_1
@@ -62,16 +62,24 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.policy import describe_metrics, describe_statistics
 from diamond.runtime.processes import ALONE, Peers, placement
-from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.processes.peers import (
     check_same_settings,
 )
 from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.sums.columns import COLUMNS
+from diamond.runtime.sums.explain import describe_passes
+from diamond.runtime.sums.passes import Passes
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.muon.matrices import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.loading import began_in_format_1, build_task, load_data
+from diamond.runtime.training.loading import (
+    began_in_format_1,
+    build_task,
+    load_data,
+    open_passes,
+)
+from diamond.runtime.training.options import check_options, count_mesh_devices
 from diamond.runtime.weights.pretrained_files import describe_pretrained
 from diamond.runtime.weights.start import keep_format_1_model
 
@@ -100,6 +108,7 @@ class Session:
         inputs: Preprocessing and pretrained-model files, for inference and export.
         counts_epochs: Whether the user gave the length of the run in epochs.
         has_user_metrics: Whether evaluations call functions of the user.
+        passes: The host's part of each step, if the model learns by sums.
     """
 
     scheme: Scheme
@@ -113,6 +122,7 @@ class Session:
     inputs: Mapping[str, Any] = field(default_factory=dict)
     counts_epochs: bool = False
     has_user_metrics: bool = False
+    passes: Passes | None = None
 
     @cached_property
     def plan(self) -> Plan:
@@ -132,7 +142,10 @@ class Session:
         plan = self.estimate_activations()
         plan = add_flops(plan, self.task, shapes)
         transport = machine.transport if machine else find_transport(self.scheme)
-        sections = [explain(plan, transport)]
+        passes = self.passes
+        sections = [
+            describe_passes(passes, plan) if passes else explain(plan, transport)
+        ]
         if self.scheme.accelerator is not None:
             size = count_peak_bytes(plan)
             sections.append(
@@ -153,18 +166,27 @@ class Session:
             sections.append(describe_muon(self.task.dims, self.task.abstract_params()))
         axis = find_site_axis(self.scheme)
         data = self.data
-        if axis is not None and isinstance(data, SiteDataset):
+        if axis is not None and isinstance(data, SiteDataset) and self._has_sites:
             sections.append(describe_sites(data.counts, axis.name, data.absent_sites))
         if lines := self.list_disclosures():
             title = "what leaves a site besides its exchanges"
             sections.append("\n  ".join([title, *lines]))
         return "\n\n".join(sections)
 
+    @property
+    def _has_sites(self) -> bool:
+        data, count = self.data, count_sites(self.scheme)
+        return isinstance(data, SiteDataset) and len(data.counts) == count
+
+    @property
+    def step_examples(self) -> int:
+        """The number of examples that a step trains on."""
+        return self.passes.columns.num_rows if self.passes else self.plan.batch
+
     def list_disclosures(self) -> list[str]:
         """Lists what leaves a site besides its exchanges, if it has data of its own."""
         scheme = self.scheme
-        has_own_data = isinstance(self.data, SiteDataset) or scheme.policy is not None
-        if count_sites(scheme) == 1 or not has_own_data:
+        if count_sites(scheme) == 1 or not (self._has_sites or scheme.policy):
             return []
         return [
             "the scheme's settings, the versions of libraries and the name of the host",
@@ -206,6 +228,7 @@ class Session:
             precision=self.scheme.train.precision,
             num_processes=self.peers.num_processes,
             with_twins=with_twins,
+            on_cpu=self.passes is not None,
         )
         return placement.sort_by_rank(mesh_devices, self.peers)
 
@@ -276,7 +299,9 @@ def open_session(
         610
     """
     num_processes = peers.num_processes
-    _check_options(scheme, engine, num_devices, num_processes)
+    check_options(scheme, engine, num_devices, num_processes)
+    if has_passes := learns_by_sums(scheme.model):
+        scheme = replace(scheme, train=replace(scheme.train, precision="fp64"))
     wants_overlap = num_processes > 1 if overlap is None else overlap
     has_twins = wants_overlap and engine == "mesh" and has_delayed_means(scheme)
     has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
@@ -296,7 +321,8 @@ def open_session(
         # Compare before setting up devices, where a mismatch would fail obscurely.
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
-        placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
+        if not has_passes:
+            placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
 
     # Initialize the backend before building the model creates any array.
     prepare_devices = functools.partial(
@@ -305,6 +331,8 @@ def open_session(
         precision=scheme.train.precision,
         force_virtual=force_virtual,
         num_processes=num_processes,
+        # The sums are on the host, and not every accelerator could add them in fp64.
+        on_cpu=has_passes,
     )
     try:
         prepare_devices(with_twins=has_twins)
@@ -318,9 +346,14 @@ def open_session(
 
     with wrap_value_errors(), format_1.activate(is_format_1):
         user_parts = user_parts.with_plugins(scheme)
-        task = build_task(scheme, root, data, template, user_parts)
-        inputs = dict(data.fingerprint.preprocessing)
-        if FORMS in inputs:
+        inputs, passes = dict(data.fingerprint.preprocessing), None
+        if has_passes:
+            scheme, passes = open_passes(scheme, data, user_parts, note)
+            data, task = passes.data, passes.task
+            inputs[COLUMNS] = passes.columns._asdict()
+        else:
+            task = build_task(scheme, root, data, template, user_parts)
+        if FORMS in inputs and not has_passes:
             inputs[CALL] = describe_call(
                 user_parts.loss, template, data.example_shapes()
             )
@@ -345,41 +378,8 @@ def open_session(
             inputs=inputs,
             counts_epochs=counts_epochs,
             has_user_metrics=bool(user_parts.metrics),
+            passes=passes,
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
         return session
-
-
-def _check_options(
-    scheme: Scheme, engine: str | None, num_devices: int | None, num_processes: int
-) -> None:
-    """Raises `SetupError` unless the engine and the counts fit the scheme's mesh."""
-    if engine not in ("mesh", "reference", None):
-        raise SetupError(
-            f"`engine` must be `mesh` or `reference`, not `{engine}`; actors are "
-            "started by `diamondc launch FILE.diamond --engine actors`"
-        )
-    size = count_mesh_devices(scheme)
-    if num_devices is not None and num_devices != size:
-        axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
-        # Suggest the outermost axis that can be rescaled to give `num_devices`.
-        hints = (
-            f", with --set mesh.{axis.name}={num_devices * axis.size // size}"
-            for axis in scheme.mesh
-            if num_devices * axis.size % size == 0
-        )
-        raise SetupError(
-            f"--devices {num_devices}, but the mesh ({axes}) has {size} devices; "
-            f"change the mesh{next(hints, '')}, or omit --devices"
-        )
-    if num_processes > 1 and engine != "mesh":
-        raise SetupError(
-            f"the {engine} engine runs in one process, not in {num_processes}"
-        )
-    check_process_count(scheme.mesh, num_processes)
-
-
-def count_mesh_devices(scheme: Scheme) -> int:
-    """Returns the number of devices of a scheme's mesh."""
-    return math.prod(axis.size for axis in scheme.mesh)

@@ -17,12 +17,14 @@ import numpy as np
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.roles import find_site_axis, replicas_agree_after
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
 from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.sums.passes import PassDataset
 from diamond.runtime.training.metrics import Metrics
 
 
@@ -40,7 +42,8 @@ class Sums(NamedTuple):
     num_examples: int
 
 
-MeasureFn = Callable[[Any, Batch], dict[str, Any]]  # Receives `(params, batch)`.
+ROWS_WITHOUT_BATCH = 4096
+MeasureFn = Callable[[Any, Batch, Integers], Sums]  # `(params, examples, rows)`
 EvaluateFn = Callable[[Any, Batch], Evaluation]  # Receives `(state, held_out)`.
 
 
@@ -87,12 +90,12 @@ def make_evaluate_fn(
         by_site = dict(zip(parts, results, strict=True))
         return Evaluation(overall, [by_site.get(i, {}) for i in range(len(site_rows))])
 
-    if data.has_all_sites:
+    if data.has_all_sites and not isinstance(data, PassDataset):
         return evaluate_centrally
     if any(site.num_held_out for site in data.counts):
         check_sums_suffice(task)
     assert isinstance(engine, Program)
-    return partial(_evaluate_federated, engine, data, jax.jit(task.measure), peers)
+    return partial(_evaluate_federated, engine, data, make_site_measure(engine), peers)
 
 
 def _find_equal_axis(program: Program, state: Any) -> str | None:
@@ -117,17 +120,27 @@ def check_sums_suffice(task: Task) -> None:
         )
 
 
-def sum_metrics(
-    measure: MeasureFn, params: Any, examples: Batch, rows: Integers, batch_size: int
-) -> Sums:
-    """Sums the values of `Task.measure` over some `rows` of the examples."""
-    totals: Metrics = defaultdict(float)
-    for start in range(0, len(rows), batch_size):
-        chunk = rows[start : start + batch_size]
-        batch = {name: array[chunk] for name, array in examples.items()}
-        for name, values in measure(params, batch).items():
-            totals[name] += float(np.asarray(values).sum(dtype=np.float64))
-    return Sums(dict(totals), len(rows))
+def make_site_measure(program: Program) -> MeasureFn:
+    """Returns a function that sums `Task.measure` over some rows of the examples."""
+    measure, batch_size, device = (
+        jax.jit(program.task.measure),
+        program.plan.batch,
+        None,
+    )
+    if learns_by_sums(program.scheme.model):  # Its batch has no examples.
+        batch_size, device = ROWS_WITHOUT_BATCH, program.mesh.local_devices[0]
+
+    def sum_metrics(params: Any, examples: Batch, rows: Integers) -> Sums:
+        totals: Metrics = defaultdict(float)
+        for start in range(0, len(rows), batch_size):
+            chunk = rows[start : start + batch_size]
+            batch = {name: array[chunk] for name, array in examples.items()}
+            with jax.default_device(device):
+                for name, values in measure(params, batch).items():
+                    totals[name] += float(np.asarray(values).sum(dtype=np.float64))
+        return Sums(dict(totals), len(rows))
+
+    return sum_metrics
 
 
 def average_sums(task: Task, by_site: Sequence[Sums]) -> Evaluation:
@@ -154,15 +167,13 @@ def _evaluate_federated(
     """Evaluates the local sites, then combines the metric sums of all processes."""
     params = program.local_params(state, equal_axis=_find_equal_axis(program, state))
     # A site's sums are empty if another process owns it.
-    sums = [
-        sum_metrics(measure, params, examples, rows, program.plan.batch).totals
-        for rows in data.held_out_by_site()
-    ]
+    sums = [measure(params, examples, rows).totals for rows in data.held_out_by_site()]
     # Take each site from a single process, so that none is counted twice.
     for peer_sums in peers.all_gather(sums):
         sums = [local or remote for local, remote in zip(sums, peer_sums, strict=True)]
     counts = [site.num_held_out for site in data.counts]
-    return average_sums(program.task, list(map(Sums, sums, counts)))
+    evaluation = average_sums(program.task, list(map(Sums, sums, counts)))
+    return evaluation if len(counts) > 1 else Evaluation(evaluation.overall)
 
 
 def find_worst_site(sites: Sequence[Metrics]) -> int | None:

@@ -24,6 +24,7 @@ from diamond.runtime.training.member_status import MemberStatus, read_members
 from diamond.runtime.training.metrics import (
     Record,
     extract_evaluations,
+    find_converged_step,
     is_number,
     read_records,
 )
@@ -107,6 +108,8 @@ def read_status(run_dir: Path) -> RunStatus:
     stop_rule = _read_stop_rule(info)
     # A run may fail after it has logged its last step, so only a checkpoint ends it.
     is_saved = step in saved_steps
+    if find_converged_step(records) == step:
+        total_steps = step
     if owner:
         state = "training"
     elif is_saved and total_steps is not None and step >= total_steps:

@@ -10,7 +10,7 @@ import hashlib
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 import pyarrow as pa
@@ -25,7 +25,7 @@ from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
 ColumnKind = Literal["numbers", "vectors", "text", "times", "other"]
-Floats = NDArray[np.float32]
+Floats = NDArray[np.floating[Any]]
 # Prefix of the index columns that pandas writes, which are never features.
 PANDAS_INDEX = "__index_level_"
 # Maximum number of column names in an error message.
@@ -156,8 +156,8 @@ def find_width(blocks: Sequence[RowBlock], name: str) -> int:
     return len(vector)
 
 
-def read_numbers(column: pa.ChunkedArray) -> Floats:
-    """Converts a numeric column to `float32[rows]`, with NaN for missing values.
+def read_numbers(column: pa.ChunkedArray, dtype: Any = np.float32) -> Floats:
+    """Converts a numeric column to `dtype[rows]`, with NaN for missing values.
 
     Raises:
         ValueError: If the column is not numeric.
@@ -173,11 +173,13 @@ def read_numbers(column: pa.ChunkedArray) -> Floats:
     if not (pa.types.is_integer(column.type) or pa.types.is_floating(column.type)):
         column = column.cast(pa.float64())
     with np.errstate(over="ignore"):  # callers reject the resulting infinities
-        return np.asarray(column.to_numpy(zero_copy_only=False), np.float32)
+        return np.asarray(column.to_numpy(zero_copy_only=False), dtype)
 
 
-def read_vectors(column: pa.ChunkedArray, width: int) -> Floats:
-    """Converts a column of lists or Spark vectors to dense `float32[rows, width]`.
+def read_vectors(
+    column: pa.ChunkedArray, width: int, dtype: Any = np.float32
+) -> Floats:
+    """Converts a column of lists or Spark vectors to dense `dtype[rows, width]`.
 
     Raises:
         ValueError: If a vector is missing or has a different length.
@@ -189,19 +191,21 @@ def read_vectors(column: pa.ChunkedArray, width: int) -> Floats:
     if column.null_count:
         raise ValueError("has a row without a vector")
     if pa.types.is_struct(column.type):
-        matrices = [_densify_spark_vectors(chunk, width) for chunk in column.chunks]
-        return np.concatenate([np.empty((0, width), np.float32), *matrices])
+        matrices = [_densify_spark_vectors(x, width, dtype) for x in column.chunks]
+        return np.concatenate([np.empty((0, width), dtype), *matrices])
     if (pc.list_value_length(column).to_numpy() != width).any():
         raise ValueError(LENGTH_MISMATCH.format(width))
-    return read_numbers(pc.list_flatten(column)).reshape(-1, width)
+    return read_numbers(pc.list_flatten(column), dtype).reshape(-1, width)
 
 
-def _densify_spark_vectors(column: pa.Array, width: int) -> Floats:
+def _densify_spark_vectors(column: pa.Array, width: int, dtype: Any) -> Floats:
     # A Spark column may mix sparse (type 0) and dense vectors. Compute a (row,
     # position) pair for every stored value, and scatter all values at once.
     is_sparse = column.field("type").to_numpy(zero_copy_only=False) == 0
     values = column.field("values")
     lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
+    if not is_sparse.any() and (lengths == width).all():
+        return read_numbers(values.flatten(), dtype).reshape(-1, width)
     rows = np.repeat(np.arange(len(column)), lengths)
     # Dense vectors count 0, 1, 2, ... and sparse vectors use their stored indices.
     positions = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
@@ -209,8 +213,8 @@ def _densify_spark_vectors(column: pa.Array, width: int) -> Floats:
     positions[np.repeat(is_sparse, lengths)] = indices
     if (lengths[~is_sparse] != width).any() or (positions >= width).any():
         raise ValueError(LENGTH_MISMATCH.format(width))
-    dense = np.zeros((len(column), width), np.float32)
-    dense[rows, positions] = read_numbers(values.flatten())
+    dense = np.zeros((len(column), width), dtype)
+    dense[rows, positions] = read_numbers(values.flatten(), dtype)
     return dense
 
 

@@ -33,7 +33,9 @@ def list_row_doubts(
                 steps = np.diff(read_numbers(blocks[0].read_column(name)))
             if len(steps) > 1 and (steps == 1).all():
                 yield f"the input `{name}` seems to number the rows: set `inputs`"
-    summed = scalars if layout.has_classes else [layout.target, *scalars]
+    summed = scalars
+    if layout.target and not layout.has_classes:
+        summed = [layout.target, *scalars]
     from_csv = (block for block in blocks if block.file.is_csv)
     for _, group in itertools.groupby(from_csv, lambda block: block.file.path):
         own = list(group)

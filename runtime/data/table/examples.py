@@ -6,8 +6,10 @@ inputs, targets and optional weights. Small tables read every block once at star
 streamed tables read blocks on demand.
 """
 
+import functools
+import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,10 +22,16 @@ from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data import format_1
 from diamond.runtime.data.blocks import BlockChecksums
-from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Batch, Fingerprint
+from diamond.runtime.data.dataset import (
+    EXAMPLE_WEIGHT,
+    Batch,
+    Fingerprint,
+    concat_batches,
+)
 from diamond.runtime.data.paths import make_digest_key
 from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.inputs import InputEncoder
+from diamond.runtime.data.table.pieces import iter_pieces
 from diamond.runtime.data.table.reading import Reading
 from diamond.runtime.data.table.source import RowBlock, hash_file_ends
 from diamond.runtime.data.table.stats import (
@@ -133,13 +141,19 @@ class ExampleReader:
         self.blocks = blocks
         self.encoder = encoder
         self.split = split
-        config, layout, stats = encoder
+        layout, stats = encoder.layout, encoder.stats
+        self.dtype, self.is_exact = blocks[0].file.dtype, blocks[0].file.is_exact
         self.class_encoding = ClassEncoding()
         if layout.has_classes:
             targets = tuple(target for target, _ in stats.target_counts)
             self.class_encoding = choose_class_encoding(
-                config.target, targets, loss, stats.num_rows
+                layout.target,
+                targets,
+                loss,
+                sys.maxsize if self.is_exact else stats.num_rows,
             )
+            if self.is_exact:  # A class index that never occurs would have no solution.
+                self.class_encoding = ClassEncoding(len(targets), targets)
         self._ignored = loss.ignore if isinstance(loss, CrossEntropy) else None
 
         # A converted text file consists of several parts, each counting its blocks from
@@ -171,13 +185,13 @@ class ExampleReader:
     def make_empty_batch(self) -> Batch:
         """Returns a batch of zero rows, with the shapes and dtypes of training."""
         batch: Batch = {
-            "x": np.empty((0, self.encoder.width), np.float32),
+            "x": np.empty((0, self.encoder.width), self.dtype),
             "y": np.empty(
-                0, np.int32 if self.class_encoding.yields_indices else np.float32
+                0, np.int32 if self.class_encoding.yields_indices else self.dtype
             ),
         }
         if self.encoder.config.weight:
-            batch[EXAMPLE_WEIGHT] = np.empty(0, np.float32)
+            batch[EXAMPLE_WEIGHT] = np.empty(0, self.dtype)
         return batch
 
     def count_classes(self, target_counts: Iterable[tuple[Any, int]]) -> dict[int, int]:
@@ -207,25 +221,45 @@ class ExampleReader:
         Raises:
             DataError: If the block is unreadable, has changed or has invalid values.
         """
-        config, layout, stats = self.encoder
+        batches, masks = zip(*self.iter_pieces(block_index), strict=True)
+        if len(batches) == 1:
+            return batches[0], masks[0]
+        return concat_batches(batches), np.concatenate(masks)
+
+    def iter_pieces(
+        self, block_index: int
+    ) -> Iterator[tuple[Batch, NDArray[np.bool_]]]:
+        """Yields the result of `read` in pieces, if the block is exact, or whole."""
+        config, layout, stats, _ = self.encoder
         block = self.blocks[block_index]
-        numbers = layout.read_numbers(block)
-        targets = self._read_targets(block)
-        # Checksum the raw values, since imputation and scaling depend on other blocks.
-        checksums = self._checksums[block.file.path]
-        checksums.check(self._index_in_file[block_index], numbers.data, targets.data)
-        inputs = self.encoder.encode(block, numbers)
         is_held_out = make_held_out_mask(block_index, block, config, self.split)
-        batch: Batch = {"x": inputs, "y": targets}
-        if config.weight:
-            weights = read_weights(block, config.weight)
-            # Normalize to mean 1, so that the loss remains a plain mean over examples.
-            mean_weight = stats.total_weight / stats.num_train
-            batch[EXAMPLE_WEIGHT] = weights / np.float32(mean_weight)
-        return batch, is_held_out
+        columns = [*layout.names, *filter(None, [config.weight])]
+        checksums = self._checksums[block.file.path]
+        check = functools.partial(checksums.check, self._index_in_file[block_index])
+        bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
+        for piece, rows in iter_pieces(block, columns, len(bit_sums)):
+            numbers, targets = layout.read_numbers(piece), self._read_targets(piece)
+            # Checksum the raw values: imputation and scaling depend on other blocks.
+            if self.is_exact:
+                # A CRC would take as long as decoding, and sums do not mind the order.
+                bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
+                bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()
+            else:
+                check(numbers.data, targets.data)
+            batch: Batch = {"x": self.encoder.encode(piece, numbers), "y": targets}
+            if config.weight:
+                weights = read_weights(piece, config.weight)
+                # Normalize to mean 1, so that the loss remains a plain mean.
+                mean_weight = stats.total_weight / stats.num_train
+                batch[EXAMPLE_WEIGHT] = weights / self.dtype(mean_weight)
+            yield batch, is_held_out[rows]
+        if self.is_exact:
+            check(bit_sums.data)
 
     def _read_targets(self, block: RowBlock) -> NDArray[Any]:
         name, values = self.encoder.layout.target, self.class_encoding.values
+        if not name:
+            return np.zeros(block.num_rows, self.dtype)
         column = block.read_column(name)
         if column.null_count:
             row = pc.index(column.is_null(), True).as_py()
@@ -237,12 +271,12 @@ class ExampleReader:
             if self.encoder.layout.has_text_target:
                 codes = pc.index_in(read_strings(column), value_set=pa.array(values))
                 return np.asarray(codes.to_numpy(), np.int32)
-            numbers = read_numbers(column)
+            numbers = read_numbers(column, self.dtype)
         if not np.isfinite(numbers).all():
             row = int(np.argmin(np.isfinite(numbers)))
             raise DataError(f"{block.locate(row)}: target `{name}` is not finite")
-        if values:
-            classes = np.searchsorted(np.array(values, np.float32), numbers)
+        if values and values != tuple(range(len(values))):
+            classes = np.searchsorted(np.array(values, self.dtype), numbers)
             # Ignored targets keep their value, so that the loss recognizes them.
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
         return numbers.astype(np.int32) if self.class_encoding.num_classes else numbers

@@ -6,7 +6,7 @@ parser and list it in `source`.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -15,6 +15,7 @@ import pyarrow.parquet as pq
 
 # Parquet footers with many row groups are large, so only recent ones are cached.
 FOOTER_CACHE_SIZE = 32
+BUFFER_BYTES = 2**16  # for each column of a row group that is read in pieces
 # Schema metadata key for the vector length of parsed libsvm data.
 WIDTH_KEY = b"width"
 # Fields of Spark's `VectorUDT`, a struct that holds a dense or a sparse vector.
@@ -68,6 +69,19 @@ class ParquetReader:
             return file.read_row_group(
                 block_index, columns=list(columns), use_threads=False
             )
+
+    def iter_pieces(
+        self, block_index: int, columns: Sequence[str], num_rows: int
+    ) -> Iterator[pa.Table]:
+        """Reads one row group in pieces, whose memory does not depend on its size."""
+        footer = _read_footer(self._path, self._path.stat().st_mtime_ns)
+        with pq.ParquetFile(
+            self._path, metadata=footer, buffer_size=BUFFER_BYTES, pre_buffer=False
+        ) as file:
+            for batch in file.iter_batches(
+                num_rows, [block_index], list(columns), use_threads=False
+            ):
+                yield pa.Table.from_batches([batch])
 
 
 @functools.lru_cache(FOOTER_CACHE_SIZE)

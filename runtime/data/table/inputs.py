@@ -31,15 +31,19 @@ class InputEncoder(NamedTuple):
         config: Table settings, of which `scale` and `missing` are used here.
         layout: Names and widths of the input columns.
         stats: Means, variances and category values of the training table.
+        has_codes: Whether a category stays one number, its index, and is not one-hot.
     """
 
     config: Table
     layout: ColumnLayout
     stats: TableStats
+    has_codes: bool = False
 
     @property
     def width(self) -> int:
         """Number of input features after one-hot encoding."""
+        if self.has_codes:
+            return self.layout.numeric_width + len(self.layout.categories)
         return self.layout.numeric_width + sum(map(len, self.stats.categories))
 
     def encode(
@@ -61,8 +65,8 @@ class InputEncoder(NamedTuple):
         self._fill_missing(block, numbers)
         if self.config.scale == "standard":
             stddevs = self.stats.stddevs  # 0 for a constant column
-            numbers -= np.array(self.stats.means, np.float32)
-            numbers /= np.where(stddevs > 0, stddevs, 1).astype(np.float32)
+            numbers -= np.array(self.stats.means, numbers.dtype)
+            numbers /= np.where(stddevs > 0, stddevs, 1).astype(numbers.dtype)
         matrices = [numbers]
         vocabularies = zip(self.layout.categories, self.stats.categories, strict=True)
         for name, values in vocabularies:
@@ -80,11 +84,11 @@ class InputEncoder(NamedTuple):
         return np.concatenate(matrices, axis=1) if self.layout.categories else numbers
 
     def expand(self, compact: Any) -> Floats:
-        """Turns compact rows into `float32[rows, width]`, with one-hot categories."""
+        """Turns compact rows into `[rows, width]`, with one-hot categories."""
         start = self.layout.numeric_width
-        if not self.layout.categories:
-            return np.asarray(compact, np.float32)
-        inputs = np.zeros((len(compact), self.width), np.float32)
+        if self.has_codes or not self.layout.categories:
+            return np.asarray(compact)
+        inputs = np.zeros((len(compact), self.width), compact.dtype)
         inputs[:, :start] = compact[:, :start]
         all_codes = compact[:, start:].T.astype(np.int64)
         for codes, values in zip(all_codes, self.stats.categories, strict=True):
@@ -103,7 +107,7 @@ class InputEncoder(NamedTuple):
             name = self.layout.find_column(feature_index)
             raise DataError(
                 f"{block.locate(row)}: column `{name}` contains a value that is not "
-                "finite in fp32"
+                f"finite in fp{8 * numbers.itemsize}"
             )
         if self.config.missing == "refuse":
             row, feature_index = np.argwhere(~is_finite)[0]
@@ -112,7 +116,7 @@ class InputEncoder(NamedTuple):
                 f"{block.locate(row)}: column `{name}` has a missing value: set "
                 "`missing = mean`, or exclude the column"
             )
-        means = np.array(self.stats.means, np.float32)
+        means = np.array(self.stats.means, numbers.dtype)
         np.copyto(numbers, means, where=~is_finite)
 
 

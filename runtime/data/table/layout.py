@@ -42,7 +42,7 @@ class ColumnLayout(NamedTuple):
         numbers: Names of the numeric input columns, scalar or vector-valued.
         widths: Vector length of each of these columns, or 0 for a scalar column.
         categories: Names of the input columns to one-hot encode.
-        target: Name of the target column.
+        target: Name of the target column, or "" if there is none.
         has_classes: Whether the task is classification.
         has_text_target: Whether the target values are strings.
 
@@ -64,6 +64,11 @@ class ColumnLayout(NamedTuple):
         """Number of numeric features, counting each vector element."""
         return sum(max(width, 1) for width in self.widths)
 
+    @property
+    def names(self) -> list[str]:
+        """The inputs and the target."""
+        return [*self.numbers, *self.categories, *filter(None, [self.target])]
+
     def find_column(self, index: int) -> str:
         """Returns the name of the column that provides numeric feature `index`."""
         ends = np.cumsum([max(width, 1) for width in self.widths])
@@ -72,14 +77,18 @@ class ColumnLayout(NamedTuple):
     def read_numbers(self, block: RowBlock) -> Floats:
         """Reads a block's numeric features as `[rows, numeric_width]`, NaN if null."""
         table = block.read(self.numbers)
-        values = np.empty((block.num_rows, self.numeric_width), np.float32)
+        dtype, shape = block.file.dtype, (block.num_rows, self.numeric_width)
+        # Batches pick rows. A pass takes them all, and whole columns copy faster.
+        is_by_column = block.file.is_exact and not any(self.widths)
+        values = np.empty(shape, dtype, "F" if is_by_column else "C")
         start = 0
         for name, width in zip(self.numbers, self.widths, strict=True):
             with block.wrap_errors(name):
                 if width:
-                    values[:, start : start + width] = read_vectors(table[name], width)
+                    vectors = read_vectors(table[name], width, dtype)
+                    values[:, start : start + width] = vectors
                 else:
-                    values[:, start] = read_numbers(table[name])
+                    values[:, start] = read_numbers(table[name], dtype)
             start += max(width, 1)
         return values
 
@@ -122,7 +131,8 @@ def choose_columns(
         DataError: If a column is missing or has an unsuitable type.
     """
     kinds = list_columns(blocks)
-    target, *_ = match_columns([config.target], kinds, "target")
+    target = match_columns([config.target], kinds, "target")[0] if config.target else ""
+    target_kinds = kinds[target] if target else {"numbers"}
     categories = match_columns(config.categories, kinds, "categories")
     is_format_1 = blocks[0].file.is_format_1
     named = [name for name in kinds if is_format_1 or not is_unnamed(name)]
@@ -137,10 +147,10 @@ def choose_columns(
         _check_times(blocks, config.time, kinds[config.time])
     has_classes = may_have_classes(loss)
     allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}
-    if not kinds[target].issubset(allowed_kinds):
-        contents = " and ".join(sorted(kinds[target]))
+    if not target_kinds.issubset(allowed_kinds):
+        contents = " and ".join(sorted(target_kinds))
         raise DataError(f"the target `{target}` contains {contents}, expected numbers")
-    if isinstance(loss, PluginLoss) and kinds[target] == {"numbers"}:
+    if isinstance(loss, PluginLoss) and target_kinds == {"numbers"}:
         # A plugin does not declare whether it classifies, so the values decide.
         has_classes = all(_has_class_indices(block, target) for block in blocks)
     widths = [
@@ -152,7 +162,7 @@ def choose_columns(
         categories=tuple(categories),
         target=target,
         has_classes=has_classes,
-        has_text_target="text" in kinds[target],
+        has_text_target="text" in target_kinds,
     )
 
 

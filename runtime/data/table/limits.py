@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally
 from diamond.runtime.data.sampling import Integers
@@ -30,15 +31,15 @@ def scan_within_limits(
     """
     patterns = [each for each in (config.files, config.held_out) if type(each) is str]
     limits.check_files(p for each in patterns for p in find_table_files(root, each))
-    table = scan_table(config, root, loss, log)
+    table = scan_table(config, root, loss, log, limits.scheme.model)
     layout = table.layout
-    used = [*layout.numbers, *layout.categories, layout.target]
+    used = layout.names
     names = list(list_columns(table.blocks))
     path = table.blocks[0].file.path
     limits.check_columns(path, [*used, *list_roles(config).values()], names)
     if all(policy.columns is None for policy in limits.policies):
         _check_header(table, used)
-    if limits.min_rows > 1:
+    if limits.min_rows > 1 or learns_by_sums(limits.scheme.model):
         _check_rows(table, limits)
     return table
 

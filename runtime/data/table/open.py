@@ -19,6 +19,8 @@ import pyarrow.compute as pc
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
+from diamond.dsl.vocabulary.models import Model
+from diamond.dsl.vocabulary.sums import Factors, learns_by_sums
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
@@ -39,6 +41,7 @@ from diamond.runtime.data.table.layout import (
     count_row_bytes,
     is_unnamed,
 )
+from diamond.runtime.data.table.pieces import make_exact
 from diamond.runtime.data.table.reading import Reading, open_table
 from diamond.runtime.data.table.source import (
     RowBlock,
@@ -74,6 +77,7 @@ class ScannedTable(NamedTuple):
         stats: Column statistics of this table alone.
         reading: How the files are read.
         is_large: Whether the table is streamed.
+        has_codes: Whether the model takes the index of each category.
     """
 
     config: Table
@@ -85,6 +89,7 @@ class ScannedTable(NamedTuple):
     stats: TableStats
     reading: Reading
     is_large: bool = False
+    has_codes: bool = False
 
     def open(self, seed: int, log: LogFn, stats: TableStats | None = None) -> Dataset:
         """Builds the dataset, with `x` as `float32[batch, features]` and scalar `y`.
@@ -129,11 +134,12 @@ class ScannedTable(NamedTuple):
             seed=seed,
             num_classes=reader.class_encoding.num_classes,
             fingerprint=reader.fingerprint,
+            dtypes={name: x.dtype for name, x in reader.make_empty_batch().items()},
         )
 
     def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
-        check_stats(stats, self.config, self.layout)
-        encoder = InputEncoder(self.config, self.layout, stats)
+        check_stats(stats, self.config, self.layout, self.has_codes)
+        encoder = InputEncoder(self.config, self.layout, stats, self.has_codes)
         reader = ExampleReader(
             self.blocks, encoder, self.split, self.loss, self.root, self.reading
         )
@@ -232,7 +238,9 @@ class ScannedTable(NamedTuple):
         return values, codes.to_numpy().astype(np.int64)
 
 
-def scan_table(config: Table, root: Path, loss: Loss, log: LogFn) -> ScannedTable:
+def scan_table(
+    config: Table, root: Path, loss: Loss, log: LogFn, model: Model | None = None
+) -> ScannedTable:
     """Opens the files of a table and computes its column statistics.
 
     Args:
@@ -240,11 +248,16 @@ def scan_table(config: Table, root: Path, loss: Loss, log: LogFn) -> ScannedTabl
         root: Base directory for the files and the cache.
         loss: Training loss, which determines whether targets are classes.
         log: Receives messages about slow conversions and scans.
+        model: One that learns by sums reads in float64, and may need no target.
 
     Raises:
         DataError: If a file is unreadable, or a column is missing or has a wrong type.
     """
+    is_exact, has_codes = learns_by_sums(model), isinstance(model, Factors)
+    if not (config.target or is_exact):
+        raise DataError("the table has no `target`: add `target = COLUMN`")
     blocks, reading = open_table(config, root, loss, log)
+    blocks = make_exact(blocks) if is_exact else blocks
     layout = choose_columns(blocks, config, loss)
     for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
         log(f"warning: {doubt}")
@@ -253,9 +266,19 @@ def scan_table(config: Table, root: Path, loss: Loss, log: LogFn) -> ScannedTabl
     num_bytes = num_rows * count_row_bytes(layout.numeric_width)
     # A category takes one number in memory, and these have a limit of their own.
     category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
-    if max(num_bytes, category_bytes) <= MAX_IN_MEMORY_BYTES:
-        split, stats = scan_rows(blocks, config, layout)
-        table = ScannedTable(config, root, loss, blocks, layout, split, stats, reading)
+    if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
+        split, stats = scan_rows(blocks, config, layout, has_codes)
+        table = ScannedTable(
+            config,
+            root,
+            loss,
+            blocks,
+            layout,
+            split,
+            stats,
+            reading,
+            has_codes=has_codes,
+        )
         if is_format_1 and not any(block.file.is_converted for block in blocks):
             for fault in _list_faults_of_format_1(table):
                 format_1.warn(log, fault)
@@ -263,15 +286,24 @@ def scan_table(config: Table, root: Path, loss: Loss, log: LogFn) -> ScannedTabl
 
     def scan() -> tuple[HeldOutSplit, TableStats]:
         log(f"reading {num_rows:,} rows once, to compute column statistics")
-        return scan_rows(blocks, config, layout)
+        return scan_rows(blocks, config, layout, has_codes)
 
     # The batch size does not affect the result and is excluded from the key.
-    settings = replace(config, batch=1), loss, is_format_1
+    settings = replace(config, batch=1), loss, is_format_1, is_exact, has_codes
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
     split, stats = HeldOutSplit(*split_fields), TableStats(*stats_fields)
     return ScannedTable(
-        config, root, loss, blocks, layout, split, stats, reading, is_large=True
+        config,
+        root,
+        loss,
+        blocks,
+        layout,
+        split,
+        stats,
+        reading,
+        is_large=True,
+        has_codes=has_codes,
     )
 
 

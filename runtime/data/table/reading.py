@@ -85,7 +85,7 @@ def open_table(
     Raises:
         DataError: If a file is unreadable, or a value is invalid or ambiguous.
     """
-    roles = list_roles(config) | {"target": config.target}
+    roles = list_roles(config) | ({"target": config.target} if config.target else {})
     if config.key is not None:
         roles["key"] = config.key
     named = (*roles.values(), *config.inputs, *config.categories)

@@ -85,6 +85,7 @@ class TableFile(NamedTuple):
         aliases: The file's own spelling of each column. Empty if all are the same.
         types: How the columns in use are read.
         is_format_1: Whether it is read for a run of format 1.
+        is_exact: Whether it is read for learning by sums: in float64, and in pieces.
     """
 
     path: Path
@@ -97,6 +98,12 @@ class TableFile(NamedTuple):
     aliases: Mapping[str, str] = {}
     types: Mapping[str, ColumnType] = {}
     is_format_1: bool = False
+    is_exact: bool = False
+
+    @property
+    def dtype(self) -> type[np.floating[Any]]:
+        """The type in which numbers are read."""
+        return np.float64 if self.is_exact else np.float32
 
     @property
     def is_csv(self) -> bool:
@@ -107,6 +114,12 @@ class TableFile(NamedTuple):
     def names(self) -> list[str]:
         """The names of the columns, with those of partition directories."""
         return [*(self.aliases or self.reader.schema.names), *self.constants]
+
+    def find_stored(self, columns: Iterable[str]) -> dict[str, str]:
+        """Returns the file's own spelling of those columns that it stores."""
+        schema = self.reader.schema
+        names = {n: self.aliases.get(n, n) for n in columns if n not in self.constants}
+        return {n: own for n, own in names.items() if schema.get_field_index(own) >= 0}
 
     def find_type(self, name: str, *, in_file: bool = False) -> pa.DataType:
         """Returns a column's stored type, or null. `in_file` ignores directories."""
@@ -140,13 +153,7 @@ class RowBlock(NamedTuple):
             DataError: If the file is unreadable or has changed since it was opened.
         """
         path, reader, constants, opened_stat, *_ = self.file
-        stored = {
-            name: own
-            for name in columns
-            if name not in constants
-            and reader.schema.get_field_index(own := self.file.aliases.get(name, name))
-            >= 0
-        }
+        stored = self.file.find_stored(columns)
         with as_data_error(f"{path} cannot be read", READ_ERRORS):
             table = reader.read(self.position, list(stored.values()))
             # Checksums cannot catch a change before a block's first read. Comparing

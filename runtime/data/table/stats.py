@@ -6,6 +6,7 @@ or `time` column determines the split. Row blocks are scanned in parallel, readi
 the required columns, and the partial results are combined with `merge_stats`.
 """
 
+import functools
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -20,12 +21,14 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.sampling import make_fast_permutation
 from diamond.runtime.data.table.columns import (
     ColumnKind,
+    Floats,
     hash_values,
     read_numbers,
     read_strings,
     read_times,
 )
 from diamond.runtime.data.table.layout import MAX_CLASSES, ColumnLayout
+from diamond.runtime.data.table.pieces import iter_pieces
 from diamond.runtime.data.table.source import RowBlock, count_rows, map_in_threads
 from diamond.runtime.failures import DataError
 
@@ -34,6 +37,7 @@ Mask = NDArray[np.bool_]
 MAX_TIMESTAMPS = 10_000_000
 # Limit on a column's distinct values, since each category adds one input to the model.
 MAX_CATEGORIES = 10_000
+MAX_CODES = 1_000_000  # the same for a model that takes the index of a category
 
 
 class HeldOutSplit(NamedTuple):
@@ -145,7 +149,10 @@ def make_held_out_mask(
 
 
 def scan_rows(
-    blocks: Sequence[RowBlock], config: Table, layout: ColumnLayout
+    blocks: Sequence[RowBlock],
+    config: Table,
+    layout: ColumnLayout,
+    has_codes: bool = False,
 ) -> tuple[HeldOutSplit, TableStats]:
     """Splits a table and computes the statistics that its settings require.
 
@@ -153,6 +160,7 @@ def scan_rows(
         blocks: Row blocks of the table, at least one.
         config: Table settings, e.g. the held-out fraction and the scaling.
         layout: Input and target columns.
+        has_codes: Whether categories stay indices, of which there may be more.
 
     Returns:
         The split, with `counts` filled in, and the statistics of all blocks.
@@ -166,9 +174,21 @@ def scan_rows(
     if split.counts and not (_needs_means(config) or needs_values):
         return split, TableStats(num_rows, num_rows - sum(split.counts))
 
+    limit = MAX_CODES if has_codes else MAX_CATEGORIES
+    skipped = () if _needs_means(config) else layout.numbers
+    columns = [n for n in (*layout.names, config.weight) if n and n not in skipped]
+    width = len(columns) + (0 if skipped else layout.numeric_width)
+
     def scan(index: int) -> TableStats:
         is_train = ~make_held_out_mask(index, blocks[index], config, split)
-        return _scan_block(blocks[index], config, layout, is_train)
+        pieces = iter_pieces(blocks[index], columns, width)
+        return functools.reduce(
+            merge_stats,
+            (
+                _scan_block(x, config, layout, is_train[rows], limit)
+                for x, rows in pieces
+            ),
+        )
 
     # Merge incrementally, so that per-block statistics need not all stay in memory.
     block_stats = map_in_threads(scan, range(len(blocks)))
@@ -180,7 +200,9 @@ def scan_rows(
     return split._replace(counts=tuple(held_out_counts)), merged
 
 
-def check_stats(stats: TableStats, config: Table, layout: ColumnLayout) -> None:
+def check_stats(
+    stats: TableStats, config: Table, layout: ColumnLayout, has_codes: bool = False
+) -> None:
     """Validates the statistics of a full table, after all merging.
 
     Raises:
@@ -188,7 +210,9 @@ def check_stats(stats: TableStats, config: Table, layout: ColumnLayout) -> None:
             training values, or all weights are zero.
     """
     for name, values in zip(layout.categories, stats.categories, strict=True):
-        _check_cardinality(name, len(values), MAX_CATEGORIES)
+        _check_cardinality(
+            name, len(values), MAX_CODES if has_codes else MAX_CATEGORIES
+        )
         if not values:
             raise DataError(f"column `{name}` is empty: remove it from `categories`")
     _check_cardinality(layout.target, len(stats.target_counts), MAX_CLASSES)
@@ -204,7 +228,7 @@ def _needs_means(config: Table) -> bool:
 
 
 def _scan_block(
-    block: RowBlock, config: Table, layout: ColumnLayout, is_train: Mask
+    block: RowBlock, config: Table, layout: ColumnLayout, is_train: Mask, limit: int
 ) -> TableStats:
     numbers = np.empty((0, 0), np.float64)
     if _needs_means(config):
@@ -216,7 +240,7 @@ def _scan_block(
     # Center on the block's mean, since E[x^2] - E[x]^2 suffers from cancellation.
     sum_squares = (np.where(is_finite, numbers - means, 0) ** 2).sum(axis=0)
     categories = [
-        _count_values(block, name, "text", MAX_CATEGORIES, is_train)
+        _count_values(block, name, "text", limit, is_train)
         for name in layout.categories
     ]
     target_counts: dict[Any, int] = {}
@@ -274,14 +298,14 @@ def merge_stats(a: TableStats, b: TableStats) -> TableStats:
     )
 
 
-def read_weights(block: RowBlock, name: str) -> NDArray[np.float32]:
+def read_weights(block: RowBlock, name: str) -> Floats:
     """Reads the example weights in column `name`.
 
     Raises:
         DataError: If a weight is missing, infinite or negative.
     """
     with block.wrap_errors(name):
-        weights = read_numbers(block.read_column(name))
+        weights = read_numbers(block.read_column(name), block.file.dtype)
         if not (np.isfinite(weights).all() and (weights >= 0).all()):
             raise ValueError("must contain finite, non-negative weights")
         return weights

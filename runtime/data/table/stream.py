@@ -12,6 +12,7 @@ import itertools
 import os
 import threading
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 
@@ -20,6 +21,7 @@ import numpy as np
 
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
+    NO_TRAINING_ROWS,
     Batch,
     concat_batches,
     make_batch_shapes,
@@ -72,6 +74,8 @@ class StreamedTable:
         held_out_counts = np.array(reader.split.counts)
         train_counts = count_rows(reader.blocks) - held_out_counts
         self.num_examples = int(train_counts.sum())
+        if batch_size == 1 and not self.num_examples:
+            raise DataError(NO_TRAINING_ROWS)
         if batch_size > self.num_examples:
             raise DataError(
                 f"`batch = {batch_size}` exceeds the {self.num_examples:,} training "
@@ -123,12 +127,32 @@ class StreamedTable:
     @functools.cached_property
     def _held_out(self) -> Batch:
         def read(block_index: int) -> Batch:
-            examples, is_held_out = self._reader.read(block_index)
-            return select_rows(examples, np.flatnonzero(is_held_out))
+            pieces = self._reader.iter_pieces(block_index)
+            return concat_batches(
+                [select_rows(x, np.flatnonzero(m)) for x, m in pieces]
+            )
 
-        # If nothing is held out, block 0 supplies a batch of zero rows.
-        batch = concat_batches(list(map_in_threads(read, self._held_out_blocks or [0])))
+        if not self._held_out_blocks:
+            return self._reader.make_empty_batch()
+        batch = concat_batches(list(map_in_threads(read, self._held_out_blocks)))
         return self._expand(select_rows(batch, self._held_out_rows))
+
+    @property
+    def num_blocks(self) -> int:
+        """The number of row blocks."""
+        return len(self._reader.blocks)
+
+    def iter_chunks(self, block_index: int, size: int) -> Iterator[Batch]:
+        """Yields the training rows of a block in order, at most `size` at a time."""
+        if self._reader.blocks[block_index].is_held_out:
+            return
+        for examples, is_held_out in self._reader.iter_pieces(block_index):
+            if is_held_out.any():
+                rows = np.flatnonzero(~is_held_out)
+                # Unlike `select_rows`, this keeps the values of a column together.
+                examples = {k: x.T.take(rows, axis=-1).T for k, x in examples.items()}
+            for start in range(0, len(examples["y"]), size):
+                yield self._expand(select_rows(examples, slice(start, start + size)))
 
     def _expand(self, batch: Batch) -> Batch:
         return {**batch, "x": self._reader.encoder.expand(batch["x"])}

@@ -24,6 +24,7 @@ from diamond.runtime.islands.rounds.events import log_round
 from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
 from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
 from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.metrics import CONVERGED
 from diamond.runtime.training.schedule import make_schedule
 
 _ROLLBACK = Message({"kind": "rollback"})
@@ -228,6 +229,9 @@ class RoundCoordinator:
         step = self._ledger.step
         losses = [reports[m].header["losses"] for m in self._group]
         self._log_event("met", step=step, places=ranks, late=late, losses=losses)
+        if any(report.header.get(CONVERGED) for report in reports.values()):
+            self._decisions.converge(self._ledger.end_early())
+            self._log_event(CONVERGED, step=step)
         # Late members have contributed their work, but their replicas are outdated.
         up_to_date = [m for m in self._group if m not in self._late]
         mean = protocol.average_replicas([reports[m] for m in up_to_date])

@@ -16,6 +16,7 @@ import jax
 from diamond.compiler.islands.collectives import Contribution
 from diamond.compiler.islands.island import Island, PendingStep
 from diamond.compiler.islands.server import set_schedule_step
+from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.data import Batch, Prefetcher
 from diamond.runtime.islands.job import read_loss, report_non_finite
@@ -30,6 +31,8 @@ from diamond.runtime.islands.rounds.state_transfer import (
     reset_private_state,
 )
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.sums.passes import Passes
+from diamond.runtime.training.metrics import CONVERGED
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
@@ -48,9 +51,13 @@ class RoundMember:
         duties: Provides data, evaluation and checkpoints.
         island: The member's compiled steps.
         link: Connection to the coordinator.
+        passes: The host's part of each step, if the model learns by sums.
     """
 
-    def __init__(self, duties: Duties, island: Island, link: Link) -> None:
+    def __init__(
+        self, duties: Duties, island: Island, link: Link, passes: Passes | None = None
+    ) -> None:
+        self._passes = passes
         self._duties, self._island, self._link = duties, island, link
         self._axis = island.program.plan.axes[0]
 
@@ -118,7 +125,10 @@ class RoundMember:
         sends_replica = self._instruction.sends_replica and self._axis.is_loose
         frozen = self._island.program.executables.frozen
         replica = export_replica(self._state, frozen) if sends_replica else []
-        self._link.send(Message({"kind": "done", "losses": losses}, replica))
+        header = {"kind": "done", "losses": losses}
+        if self._passes:
+            header[CONVERGED] = self._passes.is_done(self._state)
+        self._link.send(Message(header, replica))
         self._ahead.end_round(self._state, self._instruction.group)
 
     def _take_lead(self, instruction: Instruction) -> list[Metrics]:
@@ -135,8 +145,15 @@ class RoundMember:
         return []
 
     def _take_step(self, batch: Batch) -> Metrics:
-        rank = self._instruction.rank
-        return self._finish_step(self._island.begin_step(self._state, batch, rank))
+        def step(state: State, batch: Batch) -> tuple[State, Metrics]:
+            pending = self._island.begin_step(state, batch, self._instruction.rank)
+            metrics = self._finish_step(pending)
+            return self._state, metrics
+
+        if self._passes is None:
+            return step(self._state, batch)[1]
+        self._state, metrics = self._passes.step(self._state, batch, step)
+        return metrics
 
     def _finish_step(self, pending: PendingStep) -> Metrics:
         """Finishes a step, retrying its collectives whenever the group changes."""

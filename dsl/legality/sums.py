@@ -1,0 +1,127 @@
+"""Legality rules for models that learn by sums.
+
+Most settings concern gradient descent. A model that learns by sums accepts the few that
+are listed here, so a setting that the language gains later is refused too.
+"""
+
+from collections.abc import Iterator
+
+from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.data import Images, Table, Text
+from diamond.dsl.vocabulary.phases import Epochs
+from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Scheme
+from diamond.dsl.vocabulary.sums import (
+    Components,
+    Factors,
+    KMeans,
+    learns_by_sums,
+)
+from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.training import Train
+
+_ACCEPTED = ("steps", "seed", "tolerance", "evaluate", "checkpoint")
+_WHOLE_PASS = "a step reads all rows"
+_ENDS_ITSELF = "the run ends at the solution, within `tolerance`"
+_REASONS = {
+    "optimizer": "its update follows from the sums",
+    "loss": "it has a loss of its own",
+    "metrics": "it reports metrics of its own",
+    "precision": "it computes in fp64",
+    "accumulate": _WHOLE_PASS,
+    "non_finite": "no rows may be skipped",
+    "pretrained": "it finds its own start",
+    **dict.fromkeys(("average", "keep", "stop"), _ENDS_ITSELF),
+    "centralization": "every site needs the plain sum over all sites",
+    "consistency": "every update needs the sums of all sites, at the same parameters",
+    "compression": "the sums must stay exact",
+    "redundancy": "no site's rows may be left out",
+}
+
+
+def check_other_models(scheme: Scheme) -> Iterator[Finding]:
+    """Keeps what only learning by sums allows from the schemes that do not."""
+    model, data = scheme.model, scheme.data
+    if model is None:  # It may yet come from Python.
+        return
+    if not learns_by_sums(model) and scheme.train.tolerance != Train().tolerance:
+        yield Finding(
+            "D178",
+            f"`tolerance` has no meaning for `{term_name(model)}`, which does not "
+            "learn by sums",
+            ("train", "tolerance"),
+            help="remove it, or end the run early with `stop = patience`",
+            depends_on=(("model",),),
+        )
+    if scheme.distill is not None and learns_by_sums(scheme.distill.model):
+        message = "a model that learns by sums cannot be a student"
+        yield Finding("D178", message, ("distill", "model"), help="use an `mlp`")
+    needs_target = not isinstance(model, KMeans | Components | PluginSums)
+    if needs_target and isinstance(data, Table) and data.target is None:
+        yield Finding(
+            "D179",
+            f"`{term_name(model)}` needs a `target` in `table`",
+            ("data",),
+            help="add `target = COLUMN`",
+            depends_on=(("model",), ("data", "target")),
+        )
+
+
+def check_sums(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects whatever has no meaning for the scheme's model, which learns by sums."""
+    name = term_name(scheme.model)
+    for path, reason, advice in _iter_meaningless(scheme):
+        message = f"`{path[-1]}` has no meaning for `{name}`: {reason}"
+        yield Finding("D178", message, path, help=advice, depends_on=(("model",),))
+    data = scheme.data
+    has_pairs = isinstance(data, Table) and len(data.categories) == 2
+    if isinstance(data, Text | Images):
+        yield Finding(
+            "D050",
+            f"model `{name}` cannot be used with data `{term_name(data)}`",
+            ("model",),
+            expected="`data table` or `data arrays`",
+            labels=((("data",), "the data"),),
+        )
+    elif isinstance(scheme.model, Factors) and not has_pairs:
+        yield Finding(
+            "D179",
+            "`factors` needs a table with two `categories`",
+            ("data", "categories"),
+            help="write `categories = [user, item]`, with the rating as the `target`",
+        )
+
+
+def _iter_meaningless(scheme: Scheme) -> Iterator[tuple[SchemePath, str, str]]:
+    """Yields the path of each such setting, with the reason and a way out."""
+    remove, data = "remove it", scheme.data
+    for field in list_fields(Train):
+        value = getattr(scheme.train, field.name)
+        if isinstance(value, Epochs):
+            reason = f"{_WHOLE_PASS}, so there are no epochs"
+            yield ("train", field.name), reason, "give it in steps"
+        elif field.name not in _ACCEPTED and value not in (field.default, "fp64"):
+            reason = _REASONS.get(field.name, "it has no gradients and no layers")
+            yield ("train", field.name), reason, remove
+    for block in scheme.replicas:
+        for field in REPLICAS_FIELDS:
+            if getattr(block, field.name) != field.default:
+                yield ("replicas", block.axis, field.name), _REASONS[field.name], remove
+    if scheme.parallelism or scheme.shards:
+        advice = "use `replicas over` each axis, whose members share the rows"
+        yield ("parallelism",), "every device has the whole model", advice
+    if scheme.distill is not None:
+        yield ("distill",), "there is no ensemble", remove
+    for setting in ("device", "interruptions"):
+        if getattr(scheme, setting) is not None:
+            reason = "its passes run on the hosts' processors, for an unknown time"
+            yield ("hardware", setting), reason, remove
+    if getattr(data, "batch", Table.batch) != Table.batch:
+        yield ("data", "batch"), _WHOLE_PASS, remove
+    if isinstance(data, Table) and data.key is not None:
+        yield ("data", "key"), "a row's statistics need all of its columns", remove
+    is_unsupervised = isinstance(scheme.model, KMeans | Components)
+    if is_unsupervised and isinstance(data, Table) and data.target is not None:
+        advice = "remove it, and name the columns to use in `inputs`"
+        yield ("data", "target"), "it predicts no column", advice

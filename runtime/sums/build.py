@@ -1,0 +1,100 @@
+"""Builds the model of a scheme that learns by sums, and the user's own."""
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from diamond.dsl import plugins
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.sums import Logistic
+from diamond.dsl.vocabulary.tables import find_term
+from diamond.runtime.data import Dataset
+from diamond.runtime.sums.columns import describe_columns
+from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums
+from diamond.runtime.sums.passes import Passes
+from diamond.runtime.sums.tables import MODELS
+
+
+def sums(
+    statistics: Callable[[Arrays, Rows], Mapping[str, Any]],
+    update: Callable[[Arrays, Arrays], Mapping[str, Any]],
+    *,
+    init: Mapping[str, Any] | Callable[[int], Mapping[str, Any]],
+    done: Callable[[Arrays, Arrays], bool] | None = None,
+    **optional: Any,
+) -> Sums:
+    """Defines an algorithm that maps rows to statistics, adds them up, and updates.
+
+    Pass the result to `diamond.run` as `model`, or return it from a `@diamond.model`.
+    The functions get NumPy arrays in flat dicts, and must not modify them.
+
+    Args:
+        statistics: `(params, rows) -> sums` over a chunk with `rows.x`, `rows.y` and
+            `rows.weights`. Several threads call it. A sum named `loss` is logged.
+        update: `(params, totals) -> params`, given the sums over all rows of all sites.
+        init: The first parameters, or a function from the seed to them.
+        done: `(before, after) -> bool` of an update. By default, whether no parameter
+            has changed by more than `train.tolerance`, relative to 1 or to its size.
+        **optional: `predict`, `measure`, `max_passes` and the rest of `Sums`.
+
+    Example:
+        >>> import diamond, tempfile
+        >>> mean = diamond.sums(
+        ...     lambda params, rows: {"x": rows.x.sum(0), "count": len(rows.x)},
+        ...     lambda params, totals: {"mean": totals["x"] / totals["count"]},
+        ...     init={"mean": np.zeros(64)},
+        ... )
+        >>> scheme = diamond.Scheme("mean", data=diamond.Digits(held_out=0))
+        >>> result = diamond.run(
+        ...     scheme, tempfile.mkdtemp(), model=mean
+        ... )  # doctest: +SKIP
+        >>> result.load_model()["mean"].shape  # doctest: +SKIP
+        (64,)
+    """
+    start: Any = init if callable(init) else lambda seed: init
+    functions: Any = statistics, update, done
+    return Sums(start, *functions, **optional)
+
+
+def name_user_sums(scheme: Scheme, algorithm: Sums) -> Scheme:
+    """Returns the scheme with a model `sums` that stands for the user's algorithm."""
+
+    def sums(columns: Columns) -> Sums:
+        return algorithm
+
+    plugins.model(sums)
+    entry = find_term("sums", "model")
+    assert entry is not None
+    return replace(scheme, model=entry.term())
+
+
+def make_sums(scheme: Scheme, columns: Columns) -> Sums:
+    """Builds a scheme's model, or raises `ValueError` if it does not suit the data."""
+    model, tolerance = scheme.model, scheme.train.tolerance
+    if not isinstance(model, PluginSums):
+        return MODELS[type(model)](model, columns, tolerance)
+    algorithm = model.make_sums(columns)
+    if not isinstance(algorithm, Sums):
+        raise ValueError("a model that takes `columns` must return `diamond.sums(...)`")
+
+    def has_settled(before: Arrays, after: Arrays) -> bool:
+        return all(
+            np.allclose(after[k], x, tolerance, tolerance) for k, x in before.items()
+        )
+
+    return algorithm._replace(done=algorithm.done or has_settled)
+
+
+def make_passes(scheme: Scheme, data: Dataset) -> Passes:
+    """Binds a scheme's model to its opened data."""
+    columns = describe_columns(scheme, data)
+    if isinstance(scheme.model, Logistic) and not columns.classes:
+        raise ValueError("`logistic` needs targets that are the indices of classes")
+    num_devices = math.prod(axis.size for axis in scheme.mesh)
+    return Passes(
+        make_sums(scheme, columns), columns, data, num_devices, scheme.train.seed
+    )

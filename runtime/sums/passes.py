@@ -1,0 +1,244 @@
+"""Runs learning by sums on the engines of gradient descent.
+
+The compiled step is that of synchronous data parallelism, on a task whose "batch" is
+each device's sums and whose "gradient" is that batch. So the all-reduce, its plan and
+its certificate, checkpoints and rounds are the ordinary ones. `Passes.step` surrounds
+it with the work of the host: the pass before, and the model's update after.
+"""
+
+import dataclasses
+import math
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from threadpoolctl import threadpool_limits
+
+from diamond.compiler.step.state import State
+from diamond.compiler.step.task import Task
+from diamond.runtime.data import Batch, Dataset
+from diamond.runtime.data.dataset import ALL_ROWS, GatherResults
+from diamond.runtime.data.open_scheme import gather_locally
+from diamond.runtime.data.sites import SiteCounts, SiteDataset
+from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
+from diamond.runtime.sums.rows import add_up, make_rows
+
+# Beside the model's parameters: where the all-reduce leaves its result, and `done`.
+TOTALS, IS_DONE = "diamond_totals", "diamond_is_done"
+CHUNK_VALUES = 2**16  # With a temporary or two, a chunk fits in the L2 cache.
+StepFn = Callable[[State, Batch], tuple[State, Any]]
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class PassDataset(SiteDataset):
+    """Sites whose batch has a row for each device: its index, and room for its sums."""
+
+    shape: tuple[int, int] = (1, 0)
+
+    def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
+        """Returns the same for every step. `Passes.step` fills in the sums."""
+        shards = np.arange(self.shape[0], dtype=np.int32)[rows]
+        return {"shard": shards, "sums": np.zeros((len(shards), self.shape[1]))}
+
+    def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
+        """Returns the shapes of `batch_at`, which are not those of `held_out`."""
+        return {
+            "shard": jax.ShapeDtypeStruct(self.shape[:1], np.int32),
+            "sums": jax.ShapeDtypeStruct(self.shape, np.float64),
+        }
+
+
+class Passes:
+    """A model that learns by sums, bound to its data and mesh.
+
+    Args:
+        sums: The model.
+        columns: What it was made for.
+        data: The opened data. Devices without a site of their own share it.
+        num_devices: The size of the mesh.
+        seed: For the initial parameters.
+
+    Attributes:
+        shapes: The shape of each statistic.
+        row_shapes: The shapes of a batch of rows.
+        data: The dataset of the compiled step.
+        task: Its task.
+
+    Raises:
+        ValueError: If the model's functions do not keep the contract.
+    """
+
+    def __init__(
+        self, sums: Sums, columns: Columns, data: Dataset, num_devices: int, seed: int
+    ) -> None:
+        self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
+        self._start = _to_arrays(sums.init(seed), "`init`")
+        width = len(columns.features)
+        zeros: Batch = {"x": np.zeros((1, width))}
+        with np.errstate(all="ignore"):
+            probe = sums.statistics(self._start, make_rows(zeros, data.num_classes))
+        self.shapes = {k: x.shape for k, x in _to_arrays(probe, "`statistics`").items()}
+        # The last number is the weight of the rows, by which the loss is divided.
+        size = sum(map(math.prod, self.shapes.values())) + 1
+        # Adding up large statistics must not cost more than computing them.
+        self._chunk_rows = max(max(CHUNK_VALUES, size) // width, 256)
+        if not isinstance(data, SiteDataset):
+            counts = SiteCounts(columns.num_rows, count_held_out(data), {})
+            data = SiteDataset({0: data}, (counts,), data.num_classes, data.fingerprint)
+        fields = (getattr(data, field.name) for field in dataclasses.fields(data))
+        self.data = PassDataset(*fields, shape=(num_devices, size))  # type: ignore[misc]
+        self.task = self._make_task(size)
+
+    def step(
+        self,
+        state: State,
+        batch: Batch,
+        all_reduce: StepFn,
+        gather: GatherResults = gather_locally,
+    ) -> tuple[State, dict[str, Any]]:
+        """Takes one step, of which `all_reduce` is the compiled part.
+
+        Args:
+            state: The training state, which is donated.
+            batch: This process's rows of `PassDataset.batch_at`.
+            all_reduce: Takes a step of the task.
+            gather: Makes all processes fail and end together.
+
+        Returns:
+            The next state, and the mean loss of all sites' rows before the update.
+
+        Raises:
+            FitError: If the sums are not finite, or the model raises it.
+        """
+        before, after = self.read_params(state.params), {}
+        num_devices, sums = self.data.shape[0], np.zeros_like(batch["sums"])
+
+        def run_pass() -> None:
+            # Blocks run in parallel already, and idle threads of BLAS would spin.
+            with threadpool_limits(1, "blas"):
+                for row, shard in enumerate(batch["shard"].tolist()):
+                    # The exchange divides by the number of devices.
+                    sums[row] = num_devices * self._sum_shard(before, shard)
+
+        def update() -> bool:
+            result = self.sums.update(before, totals)
+            after.update(_check(result, self._start, "`update`"))
+            return bool(self.sums.done(before, after))
+
+        gather(run_pass)
+        state, _ = all_reduce(state, {**batch, "sums": sums})
+        vector = np.array(state.params[TOTALS])
+        totals = dict(self._split(vector))
+        if names := [name for name, x in totals.items() if not np.isfinite(x).all()]:
+            raise FitError(
+                f"the sum `{names[0]}` of step {state.step} is not finite: look for "
+                "huge values in the data, or set `scale = standard`"
+            )
+        is_done = any(gather(update))
+        values = {**after, TOTALS: np.zeros_like(vector), IS_DONE: is_done}
+        params = {k: _put_like(x, values[k]) for k, x in state.params.items()}
+        loss = totals.get(LOSS, np.zeros(())).sum() / (vector[-1] or 1.0)
+        return state._replace(params=params), {"loss": np.asarray(loss)}
+
+    def is_done(self, state: State) -> bool:
+        """Returns whether the model has said that the run ends with this state."""
+        return bool(np.asarray(state.params[IS_DONE]))
+
+    def read_params(self, params: Mapping[str, Any]) -> Arrays:
+        """Copies the model's parameters out of a state's, in the types of `init`."""
+        return {k: np.array(params[k]).astype(x.dtype) for k, x in self._start.items()}
+
+    def _sum_shard(self, params: Arrays, shard: int) -> Any:
+        def summarize(rows: Rows) -> Any:
+            sums = self.sums.statistics(params, rows)
+            if {k: np.shape(x) for k, x in sums.items()} != self.shapes:
+                raise FitError(
+                    "the shapes that `statistics` returns depend on the rows, and were "
+                    f"{self.shapes} for one row: sum over the rows"
+                )
+            parts = [*(sums[name] for name in self.shapes), rows.weights.sum()]
+            return np.concatenate(parts, axis=None, dtype=np.float64)
+
+        num_parts = self.data.shape[0] // len(self.data.counts)
+        site, part = divmod(shard, num_parts)
+        data = self.data.datasets[site]
+        return add_up(summarize, data, self._chunk_rows, part, num_parts)
+
+    def _split(self, vector: Any) -> Iterator[tuple[str, Any]]:
+        for name, shape in self.shapes.items():
+            values, vector = np.split(vector, [math.prod(shape)])
+            yield name, values.reshape(shape)
+
+    def _make_task(self, size: int) -> Task:
+        sums, start = self.sums, self._start
+
+        def init(key: jax.Array) -> dict[str, jax.Array]:
+            params = {**start, TOTALS: np.zeros(size), IS_DONE: 0.0}
+            return {name: jnp.asarray(x, jnp.float64) for name, x in params.items()}
+
+        def export(params: Any) -> Any:
+            return {k: jnp.asarray(params[k]).astype(x.dtype) for k, x in start.items()}
+
+        def measure(params: Any, batch: Any) -> dict[str, jax.Array]:
+            if sums.measure is None:
+                return {}
+            x = batch["x"].reshape(len(batch["x"]), -1).astype(jnp.float64)
+            columns = {k: v.reshape(len(x)) for k, v in batch.items() if k != "x"}
+            return sums.measure(export(params), {**columns, "x": x})
+
+        def make_module(params: Any) -> Any:
+            params = self.read_params(params)
+            return (
+                jax.tree_util.Partial(sums.predict, params) if sums.predict else params
+            )
+
+        return Task(
+            init,
+            loss=lambda params, batch: params[TOTALS] @ batch["sums"][0],
+            measure=measure,
+            report=sums.report,
+            optimizer=optax.identity(),  # adds the mean to `TOTALS`, which was zero
+            dims=None,
+            module=make_module,
+            export=export,
+            site_examples=tuple(site.num_train for site in self.data.counts),
+            exchanged=(TOTALS,),
+        )
+
+
+def _to_arrays(value: Any, subject: str) -> Arrays:
+    if isinstance(value, Mapping) and all(map(str.isidentifier, map(str, value))):
+        arrays = {name: np.asarray(x) for name, x in value.items()}
+        if arrays and all(x.dtype.kind in "biuf" for x in arrays.values()):
+            return arrays
+    raise ValueError(
+        f"{subject} must give a flat dict from names to arrays of real numbers, such "
+        'as `{"total": x}`'
+    )
+
+
+def _check(params: Any, start: Arrays, subject: str) -> Arrays:
+    """Returns new parameters in the types of `start`, which they must match."""
+    shapes = {name: x.shape for name, x in start.items()}
+    if not isinstance(params, Mapping) or shapes != {
+        k: np.shape(x) for k, x in params.items()
+    }:
+        raise FitError(f"{subject} must return the keys and shapes of `init`: {shapes}")
+    for name, x in params.items():
+        if not np.isfinite(x).all():
+            raise FitError(f"{subject} has made `{name}` NaN or infinite")
+        if not np.can_cast(np.asarray(x).dtype, start[name].dtype, "same_kind"):
+            raise FitError(
+                f"{subject} returns `{name}` as {np.asarray(x).dtype}, but `init` as "
+                f"{start[name].dtype}: use the same type"
+            )
+    return {name: np.asarray(params[name], x.dtype) for name, x in start.items()}
+
+
+def _put_like(array: jax.Array, value: Any) -> jax.Array:
+    value = np.array(value, np.float64)
+    return jax.make_array_from_callback(array.shape, array.sharding, lambda _: value)

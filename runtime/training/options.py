@@ -1,0 +1,47 @@
+"""Checks the engine and the numbers of devices and processes against a scheme."""
+
+import math
+
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.runtime.failures import SetupError
+from diamond.runtime.processes.layout import check_process_count
+
+
+def check_options(
+    scheme: Scheme, engine: str | None, num_devices: int | None, num_processes: int
+) -> None:
+    """Raises `SetupError` unless the engine and the counts fit the scheme's mesh."""
+    if engine not in ("mesh", "reference", None):
+        raise SetupError(
+            f"`engine` must be `mesh` or `reference`, not `{engine}`; actors are "
+            "started by `diamondc launch FILE.diamond --engine actors`"
+        )
+    if engine == "reference" and learns_by_sums(scheme.model):
+        raise SetupError(
+            "learning by sums has no reference engine, since its equations run in "
+            "NumPy already: use the `mesh` engine"
+        )
+    size = count_mesh_devices(scheme)
+    if num_devices is not None and num_devices != size:
+        axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
+        # Suggest the outermost axis that can be rescaled to give `num_devices`.
+        hints = (
+            f", with --set mesh.{axis.name}={num_devices * axis.size // size}"
+            for axis in scheme.mesh
+            if num_devices * axis.size % size == 0
+        )
+        raise SetupError(
+            f"--devices {num_devices}, but the mesh ({axes}) has {size} devices; "
+            f"change the mesh{next(hints, '')}, or omit --devices"
+        )
+    if num_processes > 1 and engine != "mesh":
+        raise SetupError(
+            f"the {engine} engine runs in one process, not in {num_processes}"
+        )
+    check_process_count(scheme.mesh, num_processes)
+
+
+def count_mesh_devices(scheme: Scheme) -> int:
+    """Returns the number of devices of a scheme's mesh."""
+    return math.prod(axis.size for axis in scheme.mesh)
