@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from diamond.dsl.check.checker import collect_holes
+from diamond.dsl.check.checker import collect_holes, read_unchecked
 from diamond.dsl.check.context import Hole as Hole
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
@@ -33,6 +33,7 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.syntax.parser import parse, parse_value
 from diamond.dsl.syntax.spans import replace_spans
+from diamond.dsl.vocabulary.models import Model
 
 
 def find_holes(source: Source, overrides: Sequence[str] = ()) -> tuple[Hole, ...]:
@@ -92,6 +93,12 @@ def check_fillable(source: Source, overrides: Sequence[str] = ()) -> None:
         ]
         if any(diagnostic.severity == "error" for diagnostic in rest):
             raise SchemeError(tuple(rest), source) from None
+
+
+def read_model(source: Source, overrides: Sequence[str] = ()) -> Model | None:
+    """Returns the model of a scheme that may have holes."""
+    parsed, _ = _parse_holes(source, tuple(overrides))
+    return read_unchecked(parsed.file)[0].model
 
 
 def locate_hole(

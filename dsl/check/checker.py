@@ -109,10 +109,15 @@ def check_file(
 
 def collect_holes(file: tree.File) -> list[Hole]:
     """Returns each use of an `auto` in a syntax tree, whatever errors it has."""
-    ctx = Context()
+    return read_unchecked(file)[1]
+
+
+def read_unchecked(file: tree.File) -> tuple[Scheme, list[Hole]]:
+    """Returns the valid parts of a scheme, and its uses of `auto`."""
+    ctx, scheme = Context(), Scheme("holes")
     with contextlib.suppress(ErrorLimitError):
-        _read_file(file, Scheme("holes"), ctx)
-    return ctx.holes
+        scheme = _read_file(file, scheme, ctx)
+    return scheme, ctx.holes
 
 
 def _read_file(file: tree.File, scheme: Scheme, ctx: Context) -> Scheme:

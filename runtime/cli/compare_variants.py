@@ -33,7 +33,7 @@ class Variant(NamedTuple):
         scheme, source_map = load_scheme(
             self.file, (*overrides, *changes), quiet=bool(changes)
         )
-        refuse_sums(scheme, "compare")
+        refuse_sums(scheme.model, "compare")
         axis = find_compared_axis(scheme)
         if link is not None and axis is not None:
             other_links = [x for x in scheme.hardware if x.axis != axis]

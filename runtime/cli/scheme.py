@@ -53,12 +53,12 @@ def load_scheme(
     return scheme, source_map
 
 
-def refuse_sums(scheme: Scheme, command: str) -> None:
+def refuse_sums(model: object, command: str) -> None:
     """Raises `InvalidSchemeError` for a command that concerns gradient descent."""
-    if learns_by_sums(scheme.model):
+    if learns_by_sums(model):
         raise InvalidSchemeError(
             f"`diamondc {command}` weighs ways to exchange gradients, but "
-            f"`{term_name(scheme.model)}` learns by sums, exactly and in one way: see "
+            f"`{term_name(model)}` learns by sums, exactly and in one way: see "
             "what that sends with `diamondc explain`"
         )
 
