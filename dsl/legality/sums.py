@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.data import Images, Table, Text
+from diamond.dsl.vocabulary.data import Arrays, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Scheme
@@ -117,7 +117,7 @@ def _iter_meaningless(scheme: Scheme) -> Iterator[tuple[SchemePath, str, str]]:
         if getattr(scheme, setting) is not None:
             reason = "its passes run on the hosts' processors, for an unknown time"
             yield ("hardware", setting), reason, remove
-    if getattr(data, "batch", Table.batch) != Table.batch:
+    if isinstance(data, Table | Arrays | Digits) and data.batch != type(data).batch:
         yield ("data", "batch"), _WHOLE_PASS, remove
     if isinstance(data, Table) and data.key is not None:
         yield ("data", "key"), "a row's statistics need all of its columns", remove

@@ -1,0 +1,71 @@
+"""Learning by sums through `serve` and `join`."""
+
+import pytest
+
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation import join
+from diamond.runtime.training.status import read_status
+from tests.helpers.islands import fp64 as fp64
+from tests.helpers.passes import (
+    fit_pooled,
+    make_rows,
+    read_coefficients,
+    write_scheme,
+    write_sites,
+)
+from tests.helpers.studies import Consortium, kill
+
+pytestmark = pytest.mark.usefixtures("fp64")
+ROWS = make_rows()
+
+
+def make_study(folder, monkeypatch, sites, **settings):
+    study = Consortium(folder, write_scheme(sites, **settings), monkeypatch)
+    write_sites(folder / "all", ROWS, sites)
+    for site in range(sites):
+        name = f"site{site}.parquet"
+        (folder / f"site{site}" / name).write_bytes(
+            (folder / "all" / name).read_bytes()
+        )
+    return study
+
+
+def assert_all_have(study, coefficients):
+    for folder in (study.run_dir, *map(study.site_dir, range(study.num_sites))):
+        assert read_coefficients(folder) == pytest.approx(coefficients, 0, 1e-9)
+        assert read_status(folder).state == "finished"
+
+
+@pytest.mark.parametrize(
+    "sites", [2, *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 8))]
+)
+def test_sites_get_the_pooled_model_and_send_only_sums(tmp_path, monkeypatch, sites):
+    study, sent = make_study(tmp_path, monkeypatch, sites), []
+    send = join.MeteredLink.send
+    monkeypatch.setattr(
+        join.MeteredLink, "send", lambda link, m: sent.append(m) or send(link, m)
+    )
+    result = study.train(Policy(rows=3))
+    assert_all_have(study, fit_pooled(ROWS))
+    with_arrays = [m for m in sent if m.arrays and m.kind != "model"]
+    assert len(with_arrays) == sites * result.steps < sites * 10
+    assert all("in each pass until the model is done" in x for x in study.shown)
+
+
+@pytest.mark.slow
+def test_a_lost_site_is_waited_for_and_a_finished_run_stays(tmp_path, monkeypatch):
+    study = make_study(tmp_path, monkeypatch, 3, train="checkpoint = 1", held_out=0.2)
+    study.sites[1].at[2] = kill
+    result = study.train()
+    assert study.coordinator.count("training needs 3 sites")
+    simulated = study.assert_equal_to_simulation(result)
+    assert result.metrics.keys() == simulated.metrics.keys() == {"loss", "accuracy"}
+    study.text = study.text.replace("checkpoint = 1", "checkpoint = 2")
+    assert study.train_again().steps == result.steps
+    assert_all_have(study, read_coefficients(tmp_path / "all" / "run"))
+
+
+def test_no_site_may_be_left_out(tmp_path, monkeypatch):
+    with pytest.raises(SetupError, match="needs the rows of all"):
+        make_study(tmp_path, monkeypatch, 3).serve(min_sites=2)
