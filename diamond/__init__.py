@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from diamond.trained import export as export
     from diamond.trained import predict as predict
     from diamond.trained import sample as sample
+    from diamond.trained import tabulate as tabulate
 
 # Public names by defining module. `_load_terms` supplies the remaining classes.
 _EXPORTS = {
@@ -64,7 +65,7 @@ _EXPORTS = {
     "runtime.sums.build": ["sums"],
     "runtime.training.result": ["TrainingResult"],
     "runtime.training.tensorboard": ["tensorboard"],
-    "trained": ["export", "predict", "sample"],
+    "trained": ["export", "predict", "sample", "tabulate"],
     "dsl.vocabulary": ["Axis", "Link", "Parallel", "Policy", "Replicas", "Shard"],
     "dsl.vocabulary.phases": ["AUTO", "Epochs", "Scheduled"],
     "dsl.vocabulary.scheme": ["Scheme", "student_of"],

@@ -1,7 +1,7 @@
-"""The Python API for using a trained model: `export`, `predict` and `sample`.
+"""The Python API for using a trained model: `export`, `predict` and the like.
 
 Each function takes the run directory that `diamond.run` wrote, which contains the
-checkpoints and the scheme (the training configuration), and mirrors the `diamondc`
+checkpoints and the scheme (the training configuration), and most mirror the `diamondc`
 subcommand of the same name.
 """
 
@@ -16,6 +16,7 @@ from diamond.runtime.files import to_local_path
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.predict import predict_examples
 from diamond.runtime.inference.sample import sample_text
+from diamond.runtime.inference.sums import tabulate_run
 
 
 def export(
@@ -112,6 +113,26 @@ def predict(
         log=lambda text: print(text, file=sys.stderr),
         forward=forward,
     )
+
+
+def tabulate(out: str | Path) -> list[dict[str, Any]]:
+    """Returns the table that a run ends with if its model learns by sums.
+
+    Args:
+        out: The run directory.
+
+    Returns:
+        A record for each row, as under `table` in the JSON of `diamondc run`.
+
+    Raises:
+        diamond.runtime.failures.Failure: If `out` contains no such run.
+
+    Example:
+        >>> import diamond
+        >>> diamond.tabulate("runs/study")[1]  # doctest: +SKIP
+        {'column': 'age', 'coefficient': 0.52, 'standard_error': 0.08}
+    """
+    return tabulate_run(to_local_path(out))
 
 
 def sample(

@@ -121,6 +121,8 @@ def _iter_meaningless(scheme: Scheme) -> Iterator[tuple[SchemePath, str, str]]:
         yield ("data", "batch"), _WHOLE_PASS, remove
     if isinstance(data, Table) and data.key is not None:
         yield ("data", "key"), "a row's statistics need all of its columns", remove
+    if isinstance(scheme.model, Factors) and getattr(data, "inputs", None):
+        yield ("data", "inputs"), "it reads only its two `categories`", remove
     is_unsupervised = isinstance(scheme.model, KMeans | Components)
     if is_unsupervised and isinstance(data, Table) and data.target is not None:
         advice = "remove it, and name the columns to use in `inputs`"

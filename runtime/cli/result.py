@@ -4,7 +4,9 @@ import dataclasses
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from diamond.dsl.diagnostics.wording import format_bytes, format_count
+import click
+
+from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.runtime.cli.output import print_json, print_summary
 
 if TYPE_CHECKING:
@@ -30,8 +32,13 @@ def print_result(
         output_format: "text" or "json".
         counts: Those of a run with a coordinator. Otherwise they are null in JSON.
     """
+    from diamond.runtime.inference.sums import has_table, tabulate_run
+
+    run_dir = result.checkpoint.parent.parent
+    table = tabulate_run(run_dir) if has_table(run_dir) else []
     if output_format == "json":
         data = {**_result_to_data(result), "wire_bytes_per_step": wire_bytes}
+        data |= {"table": table} if table else {}
         print_json(data | (counts._asdict() if counts else _NO_COUNTS))
         return
     rows = _summarize_result(result, wire_bytes)
@@ -40,6 +47,18 @@ def print_result(
         if num_dropped := counts.dropped_gradients:
             rows["dropped"] = f"{num_dropped:,} gradients, late or redundant"
     print_summary(name, rows)
+    if table:
+        header = [key.replace("_", " ") for key in table[0]]
+        cells = [list(map(_format_cell, record.values())) for record in table]
+        click.echo("\n  ".join(["", *format_table([header, *cells])]))
+
+
+def _format_cell(value: object) -> str:
+    """Aligns numbers by their sign, and keeps names from controlling the terminal."""
+    if isinstance(value, float):
+        return f"{value: .6g}"
+    text = "" if value is None else str(value)
+    return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
 
 
 def _result_to_data(result: "TrainingResult") -> dict[str, object]:

@@ -14,9 +14,11 @@ import numpy as np
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import format_1
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.inference import export_target
+from diamond.runtime.inference.sums import export_sums
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
 from diamond.runtime.tasks.built_in import find_experts
@@ -75,6 +77,9 @@ def export_weights(
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
     run = read_run(run_dir)
     scheme, tensors = run.scheme, run.tensors
+    metadata = {"scheme": scheme.name, "step": str(run.step)}
+    if learns_by_sums(scheme.model):
+        tensors, metadata["columns"] = export_sums(run)
     try:
         is_file = to.suffix.lower() in FILE_ENDINGS and not to.is_dir()
         export_target.check_spares_base(run, to)
@@ -96,7 +101,7 @@ def export_weights(
     try:
         if is_file:
             export_target.check_file(to)
-            write_tensors(to, tensors, {"scheme": scheme.name, "step": str(run.step)})
+            write_tensors(to, tensors, metadata)
         elif adapter and isinstance(scheme.model, Transformer):
             export_target.check_adapter_directory(run, to)
             write_adapter(scheme, tensors, to)

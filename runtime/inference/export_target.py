@@ -61,7 +61,9 @@ def check_spares_base(run: TrainedRun, to: Path) -> None:
 def check_file(path: Path) -> None:
     """Raises `SetupError` if `path` is a file that no export has written."""
     check_replaceable(
-        path, "export", lambda _: read_metadata(path).keys() == {"scheme", "step"}
+        path,
+        "export",
+        lambda _: read_metadata(path).keys() - {"columns"} == {"scheme", "step"},
     )
 
 

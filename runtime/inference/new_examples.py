@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
+from diamond.dsl.vocabulary.sums import Factors, learns_by_sums
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import cast_array
 from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
@@ -158,6 +159,8 @@ def _wrap_array(
         raise DataError(f"{name} must be a numeric array with at least one row")
     data = run.scheme.data
     classes = preprocessing.get("classes", ())
+    if learns_by_sums(run.scheme.model):
+        return NewExamples(len(array), array.__getitem__, classes)
     if classes and isinstance(data, Images):
         _check_pixels(array, data, name)
         max_value = np.float32(255 if array.dtype == np.uint8 else 1)
@@ -256,6 +259,7 @@ def _read_table(
     from diamond.runtime.data.table.inputs import InputEncoder, read_new_rows
     from diamond.runtime.data.table.layout import ColumnLayout
     from diamond.runtime.data.table.open import lists_to_tuples
+    from diamond.runtime.data.table.pieces import make_exact
     from diamond.runtime.data.table.reading import Reading, open_new_rows
     from diamond.runtime.data.table.stats import TableStats
 
@@ -268,7 +272,8 @@ def _read_table(
     for state in states:
         layout = ColumnLayout(*lists_to_tuples(state["layout"]))
         stats = TableStats(*lists_to_tuples(state["survey"]))
-        encoders.append(InputEncoder(data, layout, stats))
+        has_codes = isinstance(run.scheme.model, Factors)
+        encoders.append(InputEncoder(data, layout, stats, has_codes))
         column_counts.update({*layout.numbers, *layout.categories})
     if duplicates := [name for name, count in column_counts.items() if count > 1]:
         raise DataError(
@@ -290,6 +295,8 @@ def _read_table(
         [name for encoder in encoders for name in encoder.layout.categories],
         saved,
     )
+    if learns_by_sums(run.scheme.model):
+        blocks = make_exact(blocks)
     unseen = Counter[str]()
     parties = [read_new_rows(each, blocks, saved.kinds, unseen) for each in encoders]
     # As in training, every party's features are zero-padded to a common width.

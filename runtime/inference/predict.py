@@ -15,6 +15,7 @@ import numpy as np
 
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
+from diamond.dsl.vocabulary.sums import Factors, Logistic, learns_by_sums
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import (
     DataError,
@@ -30,6 +31,7 @@ from diamond.runtime.inference.new_examples import (
     read_new_examples,
 )
 from diamond.runtime.inference.prediction_files import ARRAY_NAMES
+from diamond.runtime.inference.sums import predict_by_sums
 from diamond.runtime.inference.trained_run import (
     TrainedRun,
     UserModel,
@@ -82,6 +84,11 @@ def predict_examples(
         InvalidSchemeError: If the examples do not fit the model.
     """
     run = read_run(run_dir, allows_ensemble=True)
+    is_sums = learns_by_sums(run.scheme.model)
+    if is_sums and (model is not None or forward is not None):
+        raise InvalidSchemeError(
+            f"`{run.scheme.name}` learned by sums: omit `model` and `forward`"
+        )
     examples = read_new_examples(run, inputs, ids, forward)
     if taken := examples.ids.keys() & {
         *ARRAY_NAMES,
@@ -94,15 +101,22 @@ def predict_examples(
         )
     for notice in examples.notices:
         log(notice)
+    fate = "it is encoded as all zeros"
+    if isinstance(run.scheme.model, Factors):
+        fate = "they get the mean rating"
     for name, count in examples.unseen.items():
         log(
             f"column `{name}` has a category unseen in training in {count:,} of "
-            f"{examples.num_examples:,} rows; it is encoded as all zeros"
+            f"{examples.num_examples:,} rows; {fate}"
         )
     loss = run.scheme.train.loss
-    is_raw = run.has_user_loss or forward is not None
-    are_logits = not is_raw and isinstance(loss, CrossEntropy)
-    outputs = _compute_outputs(run, examples, model, are_logits)
+    if is_sums:
+        loss, is_raw = CrossEntropy(), not isinstance(run.scheme.model, Logistic)
+        outputs = predict_by_sums(run, examples)
+    else:
+        is_raw = run.has_user_loss or forward is not None
+        are_logits = not is_raw and isinstance(loss, CrossEntropy)
+        outputs = _compute_outputs(run, examples, model, are_logits)
 
     columns = {"files": np.array(examples.files)} if examples.files else {}
     columns |= {name: np.array(texts, str) for name, texts in examples.ids.items()}
@@ -162,7 +176,8 @@ def _compute_outputs(
 def _decode_logits(logits: Array, names: Array) -> dict[str, Array]:
     """Converts logits to classes and probabilities. The class `names` may be empty."""
     indices = logits.argmax(-1)
-    probabilities = np.asarray(jax.nn.softmax(logits))
+    with jax.enable_x64(logits.dtype == np.float64):
+        probabilities = np.asarray(jax.nn.softmax(logits))
     if not len(names):
         return {"classes": indices, "probabilities": probabilities}
     return {"classes": names[indices], "probabilities": probabilities, "names": names}

@@ -27,6 +27,9 @@ SIDES = ("users", "items")
 
 def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
     """Builds `factors`."""
+    if len(columns.categories) != 2:  # A wildcard may have matched more.
+        names = moments.name_columns(columns.categories)
+        raise ValueError(f"`factors` needs two `categories`, but has {names}")
     rank, sizes = term.rank, [len(values) for values in columns.categories.values()]
 
     def init(seed: int) -> Arrays:

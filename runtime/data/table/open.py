@@ -258,7 +258,9 @@ def scan_table(
         raise DataError("the table has no `target`: add `target = COLUMN`")
     blocks, reading = open_table(config, root, loss, log)
     blocks = make_exact(blocks) if is_exact else blocks
-    layout = choose_columns(blocks, config, loss)
+    # A table of ratings has other columns, such as times, which `factors` cannot use.
+    chosen = replace(config, inputs=config.categories) if has_codes else config
+    layout = choose_columns(blocks, chosen, loss)
     for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
         log(f"warning: {doubt}")
     is_format_1 = blocks[0].file.is_format_1
