@@ -18,6 +18,7 @@ from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.rounds.protocol import Instruction
 from diamond.runtime.islands.rounds.state_transfer import (
     broadcast_to_members,
+    cancel_kept_rounds,
     export_shared_state,
     import_replica,
     import_shared_state,
@@ -99,6 +100,7 @@ class SharedDuties:
         program, step = self._program, instruction.step
         if mean:
             state = import_replica(state, mean, program.executables.frozen)
+            state = cancel_kept_rounds(state, self._axis)
         if instruction.saves:
             # This member's private state would be wrong for all other members.
             state = reset_private_state(state, self._axis)

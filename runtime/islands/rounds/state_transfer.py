@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.compression.dgc import DgcState
+from diamond.compiler.exchange.consistency.streaming import StreamingState
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.frozen import FrozenLeaves
 from diamond.compiler.step.state import State
@@ -56,6 +57,22 @@ def reset_drift_correction(state: State, axis: str) -> State:
     members therefore reset theirs and re-estimate them during the next round.
     """
     return _zero_arrays(state, _find_names(state, axis, _DRIFT_FIELDS))
+
+
+def cancel_kept_rounds(state: State, axis: str) -> State:
+    """Cancels the rounds in flight under `progress = keep`, for a mean of the replicas.
+
+    Such a round subtracts a member's snapshot from its parameters, and no member has
+    the snapshot of the mean. The mean already holds what the round would have brought,
+    and sends it with the next one.
+    """
+    rules = dict(state.rules)
+    for key, rule in state.rules.items():
+        is_kept = isinstance(rule, StreamingState) and rule.snapshot is not None
+        if is_kept and key.startswith(f"{axis}."):
+            zeros = jax.tree.map(jax.numpy.zeros_like, rule.pending_mean)
+            rules[key] = rule._replace(pending_mean=zeros, snapshot=rule.anchor)
+    return state._replace(rules=rules)
 
 
 def find_private_names(state: State, axis: str) -> set[str]:

@@ -1,7 +1,10 @@
 """Members train what the program over all devices trains, and outlive each other."""
 
+import jax
+import numpy as np
 import pytest
 
+from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.runtime.failures import RunError
 from diamond.runtime.islands.job import Job
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
@@ -26,6 +29,20 @@ def test_members_end_where_the_program_over_all_devices_ends(tmp_path) -> None:
     planned = sum(message.operand_bytes for message in exchange.messages) * STEPS // 2
     heard = [e for e in run.select("heard") if (e["kind"], e["member"]) == ("meet", 2)]
     assert sum(event["num_bytes"] for event in heard) == planned
+
+
+def test_a_round_in_flight_leaves_a_checkpoint_the_mean(tmp_path) -> None:
+    """An exact round moves the replicas, but not their mean."""
+    rule = "consistency = local(every = 4, delay = 2, progress = keep)"
+    job = simulate(write_scheme(rule, mesh="mesh { site = 2 }"), tmp_path).job
+    state = job.store.restore(STEPS, job.session.program.abstract_state)
+    [bound] = bind_exchanges(job.session.plan)
+    params, saved = jax.tree.leaves(state.params), state.rules[bound.rule_key]
+    applied, _ = bound.rule.pending_means.apply_oldest(
+        params, saved.pending_mean, saved
+    )
+    for before, after in zip(params, applied, strict=True):
+        np.testing.assert_allclose(after, before, rtol=0, atol=1e-12)
 
 
 def test_the_others_go_on_and_a_newcomer_takes_the_place(tmp_path) -> None:
