@@ -31,6 +31,8 @@ TURN = 0.25
 SECONDS, MIN_TURNS, MAX_TURNS = 6.0, 1, 9
 # The hosts wait so long for the links to get their next rate.
 PAUSE = 1.0
+# A barrier takes at most so many latencies, and so many seconds more.
+BARRIER_HOPS, SLACK = 16, 0.03
 # One frame at a time would hold a fast link below its rate.
 FAST_BURST_BYTES = 32_768
 
@@ -74,11 +76,14 @@ class _Training:
         periods = math.ceil(TURN / (self._period * seconds))
         return self._warm_up, periods * self._period
 
-    def take_turn(self, seconds: float) -> float:
+    def take_turn(self, seconds: float, latency: float) -> float:
         """Returns the time of a step, and leaves nothing on the links."""
         before, timed = self.count_steps(seconds)
         jax.block_until_ready(self._state)
-        self._session.peers.all_gather(None)
+        # A barrier lets the first host go some round trips early, and it would count
+        # its wait for the others as a part of the first round. All share one clock.
+        latest = max(self._session.peers.all_gather(time.monotonic()))
+        time.sleep(max(0.0, latest + BARRIER_HOPS * latency + SLACK - time.monotonic()))
         self._take_steps(before)
         started = time.monotonic()
         self._take_steps(timed)
@@ -123,7 +128,7 @@ def _serve(file: Path) -> None:
             ):
                 spent = turn * seconds * sum(training.count_steps(seconds))
                 if turn < MIN_TURNS or spent < SECONDS:
-                    seen.append(training.take_turn(seconds))
+                    seen.append(training.take_turn(seconds, situation.latency))
         print(json.dumps([statistics.median(seen) for seen in times]), flush=True)
     peers.all_gather(None)
 
