@@ -74,6 +74,22 @@ def add_work(
     `is_on_cpu` says which code to count where a CPU runs other than an accelerator.
     """
     jaxpr, _ = _trace_step(plan, task, batch_shapes, frozenset())
+    return _add_work(plan, jaxpr, is_on_cpu)
+
+
+@pause_collector()
+def add_work_and_activations(
+    plan: Plan, task: Task, batch_shapes: BatchShapes, *, is_on_cpu: bool = True
+) -> Plan:
+    """Like `add_work` and `add_activation_memory`, from one step without exchanges."""
+    jaxpr, num_leaves = _trace_step(plan, task, batch_shapes, frozenset())
+    plan = _add_work(plan, jaxpr, is_on_cpu)
+    if any(traffic.by_partitioner for traffic in plan.traffic):
+        return plan
+    return _add_temporaries(plan, jaxpr, num_leaves, is_on_cpu)
+
+
+def _add_work(plan: Plan, jaxpr: core.Jaxpr, is_on_cpu: bool) -> Plan:
     work = count_work(jaxpr, is_on_cpu=is_on_cpu)
     # XLA's partitioner divides the work only later, and is assumed to do so evenly.
     num_parts = math.prod(
@@ -146,6 +162,12 @@ def add_activation_memory(
     # Take the step with the most exchanges as the worst case.
     due = max(list_step_variants(plan), key=len)
     jaxpr, num_leaves = _trace_step(plan, task, batch_shapes, due)
+    return _add_temporaries(plan, jaxpr, num_leaves, is_on_cpu)
+
+
+def _add_temporaries(
+    plan: Plan, jaxpr: core.Jaxpr, num_leaves: int, is_on_cpu: bool
+) -> Plan:
     # The state is donated. Its leaves come first in both the inputs and the outputs.
     aliases = list(zip(jaxpr.outvars[:num_leaves], jaxpr.invars, strict=False))
     if not is_on_cpu:

@@ -11,7 +11,10 @@ from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.money import RunCost, estimate_runs
 from diamond.compiler.passes import replan
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.estimates import add_activation_memory, add_work
+from diamond.compiler.program.estimates import (
+    add_activation_memory,
+    add_work_and_activations,
+)
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import load_filled
@@ -41,8 +44,9 @@ class Candidate(NamedTuple):
         penalty: Its steps to the loss of synchronous training, or None if they
             are unknown, or a measurement did not reach that loss.
         runs: The cost of those steps on each engine and at each tariff.
-        memory: Bytes on a device: a lower bound unless `has_activations`.
-        has_activations: Whether `memory` includes them, which takes long to trace.
+        memory: Bytes on a device: a lower bound unless `counts_coding`.
+        counts_coding: Whether `memory` includes the temporaries of the exchanges,
+            which take long to trace.
     """
 
     values: Values
@@ -51,7 +55,15 @@ class Candidate(NamedTuple):
     penalty: Penalty | None
     runs: Sequence[RunCost]
     memory: int
-    has_activations: bool = False
+    counts_coding: bool = False
+
+
+class _Layout(NamedTuple):
+    """What is traced once for all exchanges, with the bytes of a step's temporaries."""
+
+    session: Session
+    plan: Plan
+    activations: int
 
 
 class Rejection(NamedTuple):
@@ -92,7 +104,7 @@ class Pricer:
         self.machine, self._engine = machine, engine
         self._source, self._overrides = source, overrides
         self._root, self._note = root, note
-        self._layouts: dict[Hashable, tuple[Session, Plan]] = {}
+        self._layouts: dict[Hashable, _Layout] = {}
         self._routed: dict[Hashable, Plan] = {}
         self._peaks: dict[Hashable, int] = {}
 
@@ -107,7 +119,9 @@ class Pricer:
             _check_quota(scheme, _lengthen(plan, penalty))
         except (SchemeError, InvalidSchemeError) as error:
             return Rejection(values, error)
-        candidate = Candidate(values, scheme, plan, None, (), count_peak_bytes(plan))
+        layout = self._layouts[replan.make_layout_key(scheme)]
+        memory = count_peak_bytes(plan) + layout.activations
+        candidate = Candidate(values, scheme, plan, None, (), memory)
         candidate = self.reprice(candidate, penalty)
         if not candidate.runs:
             message = f"`--engine {self._engine}` cannot run this scheme: omit it"
@@ -121,11 +135,11 @@ class Pricer:
         runs = [run for run in runs if self._engine in (None, run.engine)]
         return candidate._replace(penalty=penalty, runs=runs)
 
-    def add_activations(self, candidate: Candidate) -> Candidate:
-        """Returns a candidate whose memory is that of a whole step."""
+    def count_coding(self, candidate: Candidate) -> Candidate:
+        """Returns a candidate whose memory is that of a step with its exchanges."""
         key = replan.make_message_key(candidate.scheme)
         if key not in self._peaks:
-            session, _ = self._layouts[replan.make_layout_key(candidate.scheme)]
+            session = self._layouts[replan.make_layout_key(candidate.scheme)].session
             plan = add_activation_memory(
                 candidate.plan,
                 session.task,
@@ -133,7 +147,8 @@ class Pricer:
                 is_on_cpu=self.machine.platform == "cpu",
             )
             self._peaks[key] = count_peak_bytes(plan)
-        return candidate._replace(memory=self._peaks[key], has_activations=True)
+        memory = max(candidate.memory, self._peaks[key])
+        return candidate._replace(memory=memory, counts_coding=True)
 
     def count_usable_bytes(self, plan: Plan) -> int:
         """Returns the largest estimate that is taken to fit on a device."""
@@ -149,7 +164,7 @@ class Pricer:
         is_new = layout not in self._layouts
         if is_new:
             self._layouts[layout] = self._trace(scheme)
-        session, plan = self._layouts[layout]
+        session, plan, _ = self._layouts[layout]
         scheme = convert_epochs(scheme, session.data)
         key = replan.make_message_key(scheme)
         if key in self._routed:
@@ -157,7 +172,7 @@ class Pricer:
         self._routed[key] = plan if is_new else replan.replan_exchanges(plan, scheme)
         return scheme, self._routed[key]
 
-    def _trace(self, scheme: Scheme) -> tuple[Session, Plan]:
+    def _trace(self, scheme: Scheme) -> _Layout:
         # The data's warnings are the same for every layout.
         note = no_log if self._layouts else self._note
         session = open_session(
@@ -170,8 +185,10 @@ class Pricer:
         )
         is_on_cpu = self.machine.platform == "cpu"
         shapes = session.data.example_shapes()
-        plan = add_work(session.plan, session.task, shapes, is_on_cpu=is_on_cpu)
-        return session, plan
+        plan = session.plan
+        step = add_work_and_activations(plan, session.task, shapes, is_on_cpu=is_on_cpu)
+        activations = count_peak_bytes(step) - count_peak_bytes(plan)
+        return _Layout(session, replace(plan, work=step.work), activations)
 
     def price_at(self, candidate: Candidate, axis: str, bandwidth: float) -> Candidate:
         """Returns a candidate as it would be with another bandwidth over an axis."""

@@ -37,9 +37,7 @@ def explain_loss(search: Search, alternative: Alternative) -> str:
     best, other = alternative.winner, alternative.result
     if isinstance(other, Rejection):
         return other.reason
-    memory = (
-        f"{'' if other.has_activations else 'at least '}{format_bytes(other.memory)}"
-    )
+    memory = f"{'' if other.counts_coding else 'at least '}{format_bytes(other.memory)}"
     if not search.fits(other):
         return f"does not fit: it needs {memory}"
     if other.penalty is None and best.penalty is not None:

@@ -191,7 +191,7 @@ def _serialize(search: Search, candidate: Candidate, run: RunCost) -> dict[str, 
         **run._asdict(),
         "step": run.step._asdict(),
         "memory_bytes": candidate.memory,
-        "has_activations": candidate.has_activations,
+        "counts_coding": candidate.counts_coding,
         "fits": search.fits(candidate),
         "is_within_budget": search.goal.measure_excess(run) == 1,
     }

@@ -19,6 +19,9 @@ from diamond.runtime.planning.decisions import (
 from diamond.runtime.planning.goals import Goal
 from diamond.runtime.planning.priors import Penalty
 
+# An exchange is taken to need at most twice the memory of all else in a step.
+_MAX_CODING_GROWTH = 3
+
 
 class Alternative(NamedTuple):
     """An option that lost: what it results in, and the candidate that it lost to."""
@@ -72,18 +75,18 @@ class Search:
     def choose(
         self, results: Iterable[Candidate | Rejection], count: int = 1
     ) -> list[Candidate]:
-        """Returns the best candidates of different families, with their activations."""
+        """Returns the best candidates of different families."""
         keys = [_key(each.values) for each in results if isinstance(each, Candidate)]
         while True:
             families: dict[Hashable, Candidate] = {}
             for each in sorted(map(self._get_candidate, keys), key=self._rank):
                 families.setdefault(find_family(each.values), each)
             chosen = list(families.values())[:count]
-            # Activations only make a candidate worse, so those of the rest can wait.
-            rough = next((each for each in chosen if not each.has_activations), None)
+            # Coding only makes a candidate worse, so that of the rest can wait.
+            rough = next(filter(self._is_too_rough, chosen), None)
             if rough is None:
                 return chosen
-            self._priced[_key(rough.values)] = self.pricer.add_activations(rough)
+            self._priced[_key(rough.values)] = self.pricer.count_coding(rough)
 
     def list_candidates(self) -> list[Candidate]:
         """Returns all legal candidates that were priced, the best first."""
@@ -135,6 +138,12 @@ class Search:
     def fits(self, candidate: Candidate) -> bool:
         """Whether a candidate's memory, as far as it is known, fits on a device."""
         return candidate.memory <= self.pricer.count_usable_bytes(candidate.plan)
+
+    def _is_too_rough(self, candidate: Candidate) -> bool:
+        """Whether the temporaries of a candidate's exchanges could change its rank."""
+        most = candidate._replace(memory=_MAX_CODING_GROWTH * candidate.memory)
+        matters = self.goal.objective == "memory" or not self.fits(most)
+        return matters and not candidate.counts_coding
 
     def _rank(self, candidate: Candidate) -> tuple[float, ...]:
         run = self.get_run(candidate)

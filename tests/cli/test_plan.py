@@ -74,7 +74,7 @@ def test_a_free_link_gets_the_exact_mean_and_a_reason(call, file):
 
 def test_memory_gets_the_smallest_and_not_the_fastest(call, file):
     first, *others = ask(call, file, "--for", "memory")["candidates"]
-    assert first["has_activations"]
+    assert first["counts_coding"]
     assert first["memory_bytes"] <= min(each["memory_bytes"] for each in others)
     assert first["seconds"] > min(each["seconds"] for each in others)
 

@@ -6,9 +6,11 @@ members of a mesh axis arrive at the same basis without sending it.
 """
 
 import math
+from functools import partial
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from diamond.compiler.random_bits import fold_in, make_key, uniform
 
@@ -18,6 +20,7 @@ def matmul(a: jax.Array, b: jax.Array) -> jax.Array:
     return jnp.matmul(a, b, precision=jax.lax.Precision.HIGHEST)
 
 
+@jax.jit  # Traced once for all tensors of a shape.
 def gram_schmidt(matrix: jax.Array) -> jax.Array:
     """Orthonormalizes the columns of an `[n, r]` matrix by modified Gram-Schmidt.
 
@@ -61,6 +64,14 @@ def sample_matrix(
         >>> sample_matrix(1, 0, (3, 2), jnp.float32).shape
         (3, 2)
     """
+    matrix: jax.Array = _sample(np.uint32(seed), np.uint32(leaf_index), shape, dtype)
+    return matrix
+
+
+@partial(jax.jit, static_argnums=(2, 3))  # Traced once for all tensors of a shape.
+def _sample(
+    seed: jax.Array, leaf_index: jax.Array, shape: tuple[int, int], dtype: jnp.dtype
+) -> jax.Array:
     key = make_key(fold_in(seed, leaf_index), 0, 0)
     return 2 * uniform(key, shape).astype(dtype) - 1
 

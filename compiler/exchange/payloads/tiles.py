@@ -173,6 +173,9 @@ def map_tiles(
     rows = max_tiles // columns if columns == tiling.columns else 1
     chunk = tiling._replace(rows=rows, columns=columns)
 
+    # Traced once, for the loop's shapes and for an accelerator.
+    apply_to_all = jax.jit(apply, inline=True)
+
     def loop(grid: jax.Array | None, arrays: Any) -> Any:
         def fill(index: jax.Array, results: Any) -> Any:
             # The last chunk may overlap the one before it.
@@ -196,12 +199,12 @@ def map_tiles(
                 jax.tree.map(put_rows, results[1], new_arrays),
             )
 
-        shapes = jax.eval_shape(apply, grid, arrays)
+        shapes = jax.eval_shape(apply_to_all, grid, arrays)
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
         return lax.fori_loop(0, -(-tiling.num_tiles // chunk.num_tiles), fill, zeros)
 
     # An accelerator needs all tiles at once to be busy.
-    return tuple(lax.platform_dependent(grid, arrays, cpu=loop, default=apply))
+    return tuple(lax.platform_dependent(grid, arrays, cpu=loop, default=apply_to_all))
 
 
 def add_to_grid(grid: jax.Array, indices: jax.Array, values: jax.Array) -> jax.Array:

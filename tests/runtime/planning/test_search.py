@@ -72,6 +72,20 @@ def test_a_layout_is_the_fastest_that_fits(monkeypatch):
     assert explain_loss(tight, alternative).startswith("does not fit")
 
 
+def test_coding_is_counted_where_it_could_exceed_the_memory():
+    text = MLP + "replicas over site { compression = topk }\nreplicas over chip { }"
+
+    def choose(memory):
+        machine = replace(A100, memory=memory)
+        search = search_file(Source("a", text), (), Path(), Goal(), machine=machine)
+        return search, search.choose(search.list_candidates())[0]
+
+    _, rough = choose(A100.memory)
+    search, exact = choose(int(rough.memory / 0.89))
+    assert (rough.counts_coding, search.fits(rough)) == (False, True)
+    assert (exact.counts_coding, search.fits(exact)) == (True, False)
+
+
 def test_every_number_that_may_be_open_has_values():
     terms = {entry.term for family in FAMILIES.values() for entry in family}
     names = {f.name for t in terms for f in list_fields(t) if f.spec.allows_auto}
