@@ -143,6 +143,8 @@ class ExampleReader:
         self.split = split
         layout, stats = encoder.layout, encoder.stats
         self.dtype, self.is_exact = blocks[0].file.dtype, blocks[0].file.is_exact
+        # The exact blocks that have been read, each with its held-out rows as bits.
+        self._checked: dict[int, NDArray[np.uint8]] = {}
         self.class_encoding = ClassEncoding()
         if layout.has_classes:
             targets = tuple(target for target, _ in stats.target_counts)
@@ -232,7 +234,12 @@ class ExampleReader:
         """Yields the result of `read` in pieces, if the block is exact, or whole."""
         config, layout, stats, _ = self.encoder
         block = self.blocks[block_index]
-        is_held_out = make_held_out_mask(block_index, block, config, self.split)
+        # Later passes rely on the first, since a block notices that its file changed.
+        if is_checked := block_index in self._checked:
+            bits = self._checked[block_index]
+            is_held_out = np.unpackbits(bits, count=block.num_rows).view(bool)
+        else:
+            is_held_out = make_held_out_mask(block_index, block, config, self.split)
         columns = [*layout.names, *filter(None, [config.weight])]
         checksums = self._checksums[block.file.path]
         check = functools.partial(checksums.check, self._index_in_file[block_index])
@@ -240,21 +247,23 @@ class ExampleReader:
         for piece, rows in iter_pieces(block, columns, len(bit_sums)):
             numbers, targets = layout.read_numbers(piece), self._read_targets(piece)
             # Checksum the raw values: imputation and scaling depend on other blocks.
-            if self.is_exact:
-                # A CRC would take as long as decoding, and sums do not mind the order.
+            if not self.is_exact:
+                check(numbers.data, targets.data)
+            elif not is_checked:  # A CRC would take as long as decoding.
                 bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
                 bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()
-            else:
-                check(numbers.data, targets.data)
-            batch: Batch = {"x": self.encoder.encode(piece, numbers), "y": targets}
+            is_finite = is_checked and config.missing == "refuse"
+            inputs = self.encoder.encode(piece, numbers, is_finite=is_finite)
+            batch: Batch = {"x": inputs, "y": targets}
             if config.weight:
                 weights = read_weights(piece, config.weight)
                 # Normalize to mean 1, so that the loss remains a plain mean.
                 mean_weight = stats.total_weight / stats.num_train
                 batch[EXAMPLE_WEIGHT] = weights / self.dtype(mean_weight)
             yield batch, is_held_out[rows]
-        if self.is_exact:
+        if self.is_exact and not is_checked:
             check(bit_sums.data)
+            self._checked[block_index] = np.packbits(is_held_out)
 
     def _read_targets(self, block: RowBlock) -> NDArray[Any]:
         name, values = self.encoder.layout.target, self.class_encoding.values

@@ -51,6 +51,8 @@ class InputEncoder(NamedTuple):
         block: RowBlock,
         numbers: Floats,
         read_names: Callable[[str], pa.ChunkedArray] | None = None,
+        *,
+        is_finite: bool = False,
     ) -> Floats:
         """Returns compact rows: numeric features, then the index of each category.
 
@@ -58,11 +60,13 @@ class InputEncoder(NamedTuple):
             block: Rows to encode. Their categorical columns are read here.
             numbers: Result of `layout.read_numbers(block)`. Modified in place.
             read_names: Reads a categorical column, instead of `block`.
+            is_finite: Whether `numbers` is known to have no missing or infinite value.
 
         Raises:
             DataError: If a value is infinite, or is missing under `missing = refuse`.
         """
-        self._fill_missing(block, numbers)
+        if not is_finite:
+            self._fill_missing(block, numbers)
         if self.config.scale == "standard":
             stddevs = self.stats.stddevs  # 0 for a constant column
             numbers -= np.array(self.stats.means, numbers.dtype)
