@@ -45,7 +45,11 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
-from diamond.runtime.data.sampling import Integers, make_fast_permutation
+from diamond.runtime.data.sampling import (
+    Integers,
+    count_sampled_rows,
+    make_fast_permutation,
+)
 from diamond.runtime.data.site_summaries import shares_class_counts
 from diamond.runtime.data.sites import read_classes
 from diamond.runtime.data.table.wildcards import select_columns
@@ -181,10 +185,11 @@ class DataLimits:
     ) -> None:
         """Adds some of a site's `num_train` training rows, and some held-out ones."""
         tally.add(TRAINING, train)
+        fewest = count_sampled_rows(num_train)
         required = max(policy.examples for policy in self.policies)
-        if learns_by_sums(self.scheme.model) and num_train < required:
+        if learns_by_sums(self.scheme.model) and fewest < required:
             raise DataError(
-                f"a pass has the site's {num_train:,} training rows, but the policy's "
+                f"a pass may have {fewest:,} of the site's rows, but the policy's "
                 f"`examples` requires {required:,}: {ADVICE[TRAINING]}"
             )
         if len(held_out):

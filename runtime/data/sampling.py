@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 Integers = NDArray[np.int64]
+MIN_ROWS_TO_SAMPLE = 2**20
 # (seed, epoch, size) -> permutation of `range(size)`.
 PermutationFn = Callable[[int, int, int], Integers]
 
@@ -113,3 +114,13 @@ def make_fast_permutation(seed: int, stream: int, size: int) -> Integers:
     keys |= np.arange(size, dtype=np.uint64)
     keys.sort()
     return (keys & np.uint64(2**num_bits - 1)).astype(np.int64)
+
+
+def count_sampled_rows(num_rows: int) -> int:
+    """Returns how many of a site's rows a rough pass of learning by sums reads.
+
+    Example:
+        >>> count_sampled_rows(1000), count_sampled_rows(2**24)
+        (1000, 1048576)
+    """
+    return num_rows if num_rows < MIN_ROWS_TO_SAMPLE else num_rows // 16

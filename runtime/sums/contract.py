@@ -84,6 +84,8 @@ class Sums(NamedTuple):
         max_passes: A bound on the number of passes that holds for all data, if any.
         tabulate: `params -> records`, the table that a run ends with.
         export: `params -> arrays`, the model without the state of its solver.
+        is_rough: `params -> whether estimates will do for the next pass`. A site with
+            many rows then reads a sample, and scales its sums up.
     """
 
     init: Callable[[int], Arrays]
@@ -98,6 +100,7 @@ class Sums(NamedTuple):
     max_passes: int | None = None
     tabulate: Callable[[Arrays], list[dict[str, Any]]] = lambda params: []
     export: Callable[[Arrays], Arrays] = dict
+    is_rough: Callable[[Arrays], bool] = lambda params: False
 
 
 # Builds a built-in model from its term, the columns and `train.tolerance`. It raises

@@ -48,7 +48,8 @@ def cross_entropy(scores: Array, y: Array, contrasts: Array) -> Derivatives:
         odds = np.exp(-np.abs(errors))
         larger = 1 / (1 + odds)
         smaller = odds * larger
-        slopes = signs * np.where(errors > 0, larger, smaller)
+        # Unlike `where`, the maximum has no branch to mispredict.
+        slopes = signs * larger * np.maximum(odds, errors > 0)
         losses = np.maximum(errors, 0) + np.log1p(odds)
         return Derivatives(losses, slopes[None], [smaller * larger])
     logits = contrasts @ scores

@@ -15,7 +15,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from threadpoolctl import threadpool_limits
 
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
@@ -25,7 +24,7 @@ from diamond.runtime.data.open_scheme import gather_locally
 from diamond.runtime.data.sites import SiteCounts, SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
-from diamond.runtime.sums.rows import add_up, make_rows
+from diamond.runtime.sums.rows import add_up, list_blocks, make_rows
 
 # Beside the model's parameters: where the all-reduce leaves its result, and `done`.
 TOTALS, IS_DONE = "diamond_totals", "diamond_is_done"
@@ -118,11 +117,9 @@ class Passes:
         num_devices, sums = self.data.shape[0], np.zeros_like(batch["sums"])
 
         def run_pass() -> None:
-            # Blocks run in parallel already, and idle threads of BLAS would spin.
-            with threadpool_limits(1, "blas"):
-                for row, shard in enumerate(batch["shard"].tolist()):
-                    # The exchange divides by the number of devices.
-                    sums[row] = num_devices * self._sum_shard(before, shard)
+            for row, shard in enumerate(batch["shard"].tolist()):
+                # The exchange divides by the number of devices.
+                sums[row] = num_devices * self._sum_shard(before, shard)
 
         def update() -> bool:
             result = self.sums.update(before, totals)
@@ -166,7 +163,8 @@ class Passes:
         num_parts = self.data.shape[0] // len(self.data.counts)
         site, part = divmod(shard, num_parts)
         data = self.data.datasets[site]
-        return add_up(summarize, data, self._chunk_rows, part, num_parts)
+        blocks = list_blocks(data, self._chunk_rows, part, num_parts)
+        return add_up(summarize, data, blocks, self.sums.is_rough(params))
 
     def _split(self, vector: Any) -> Iterator[tuple[str, Any]]:
         for name, shape in self.shapes.items():

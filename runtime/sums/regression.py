@@ -24,9 +24,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic
+from diamond.runtime.data import sampling
 from diamond.runtime.sums import likelihoods, moments
 from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
 from diamond.runtime.sums.moments import Array, name_columns
+from diamond.runtime.sums.warm_start import start_from_sample
 
 # Columns are collinear if their correlation matrix has an eigenvalue under this.
 COLLINEAR = 1e-11
@@ -35,10 +37,30 @@ COLLINEAR = 1e-11
 SEPARATING = 1e-6
 # Fits that exist have mostly ended by then, and never pay for the test.
 STEPS_BEFORE_SEPARATION_TEST = 5
+# A sample's solution is no closer than this to that of all rows anyway.
+ROUGH_TOLERANCE = 1e-3
 
 
 def regression(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
     """Builds `linear` or `logistic`."""
+    sums = _build(term, columns, tolerance)
+    if isinstance(term, Linear) or columns.num_rows < sampling.MIN_ROWS_TO_SAMPLE:
+        return sums
+
+    def carry_over(params: Arrays) -> Arrays | None:
+        if not params["spread"].all():  # Other rows may vary in a column left out.
+            return None
+        kept = {name: params[name] for name in ("center", "spread", "weights")}
+        return (
+            sums.init(0)
+            | kept
+            | {"num_steps": np.ones(()), "objective": np.array(1e300)}
+        )
+
+    return start_from_sample(sums, _build(term, columns, ROUGH_TOLERANCE), carry_over)
+
+
+def _build(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
     contrasts = np.ones((1, 1))
     if isinstance(term, Logistic):
         if len(columns.classes) < 2:
@@ -209,6 +231,8 @@ class _Regression:
                 np.sqrt(totals[LOSS] / hessian[0, 0]),
             )
         is_close = length**2 <= self.tolerance * unit * max(before, length)
+        if self.has_classes and length**2 <= self.tolerance:  # Newton squares errors.
+            is_close |= length**3 <= self.tolerance * before**2
         is_rounding = 2 * length >= before and (
             not self.has_classes or descent < 1e-16 * objective
         )

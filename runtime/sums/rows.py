@@ -3,69 +3,80 @@
 import functools
 import math
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+from threadpoolctl import ThreadpoolController
 
 from diamond.runtime.data import Batch, DataError, Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
+from diamond.runtime.data.sampling import count_sampled_rows
 from diamond.runtime.sums.contract import Rows
 
-# A block is the work of one thread. Its size fixes the order of the additions.
-CHUNKS_PER_BLOCK = 32
-MAX_THREADS = 8
+CHUNKS_PER_BLOCK = 32  # of data in memory
+MAX_THREADS = 4  # Each holds a piece of a table, and more would wait for the GIL.
+
+
+class Block(NamedTuple):
+    """The work of one thread: chunks that are read when they are asked for."""
+
+    num_rows: int
+    chunks: Iterator[Batch]
 
 
 def add_up(
-    function: Callable[[Rows], Any], data: Dataset, size: int, part: int, num_parts: int
+    function: Callable[[Rows], Any], data: Dataset, blocks: list[Block], is_rough: bool
 ) -> Any:
-    """Returns the sum of `function` over the chunks of one part of the training rows.
+    """Returns the sum of `function` over the chunks of some of a site's `blocks`.
 
-    The result is 0 for a part without rows, and does not depend on the threads.
-
-    Args:
-        function: Maps a chunk to an array.
-        data: One site's data.
-        size: The most rows in a chunk.
-        part: The index of a device among those that share `data`.
-        num_parts: The number of these devices.
+    It is 0 without rows, and does not depend on the number of threads. If `is_rough`,
+    it may be estimated from the start of each block.
     """
     survey = data.fingerprint.preprocessing.get("survey")
     # A table's reader has divided the weights by their mean.
     unit = (survey.total_weight / survey.num_train if survey else 0.0) or 1.0
+    num_rows = data.num_examples or 0
+    share = count_sampled_rows(num_rows) / num_rows if is_rough else 1.0
 
-    def add_block(chunks: Iterable[Batch]) -> Any:
-        return sum(function(make_rows(x, data.num_classes, unit)) for x in chunks)
+    def add_block(block: Block) -> Any:
+        total, count = 0.0, 0
+        for batch in block.chunks:
+            total += function(make_rows(batch, data.num_classes, unit))
+            count += len(batch["x"])
+            if share * block.num_rows <= count < block.num_rows:
+                return total * (block.num_rows / count)
+        return total
 
-    blocks = _list_blocks(data, size, part, num_parts)
-    with ThreadPoolExecutor(min(count_processors(), MAX_THREADS)) as pool:
-        return sum(pool.map(add_block, blocks))
+    # Blocks run in parallel already, and idle threads of BLAS would spin.
+    with _find_libraries().limit(limits=1, user_api="blas"):
+        return sum(_start_threads().map(add_block, blocks))
 
 
-def _list_blocks(
-    data: Any, size: int, part: int, num_parts: int
-) -> list[Iterator[Batch]]:
+def list_blocks(data: Any, size: int, part: int, num_parts: int) -> list[Block]:
+    """Returns a device's part of a site's training rows, in chunks of `size`."""
     if hasattr(data, "iter_chunks"):  # Importing its class would require pyarrow.
-        indices = range(part, data.num_blocks, num_parts)
-        return [data.iter_chunks(index, size) for index in indices]
+        counts = list(enumerate(data.train_counts.tolist()))[part::num_parts]
+        return [Block(n, data.iter_chunks(index, size)) for index, n in counts if n]
     if not isinstance(data, ArrayDataset):
         raise DataError(
             "learning by sums passes over all rows, which a function of the step does "
             "not have: give `diamond.dataset` arrays, or use `data table`"
         )
-    rows = np.array_split(data.train_rows, num_parts)[part]
-    chunks = [rows[start : start + size] for start in range(0, len(rows), size)]
-    read = functools.partial(read_exactly, data)
-    starts = range(0, len(chunks), CHUNKS_PER_BLOCK)
-    return [map(read, chunks[start : start + CHUNKS_PER_BLOCK]) for start in starts]
 
+    def split(rows: Any, size: int) -> Iterator[Any]:
+        return (rows[start : start + size] for start in range(0, len(rows), size))
 
-def read_exactly(data: ArrayDataset, rows: Any) -> Batch:
-    """Reads rows in the types that they are stored in."""
-    return {name: array[rows] for name, array in data.arrays.items()}
+    def read(rows: Any) -> Batch:  # `batch_at` would narrow them to 32 bits.
+        return {name: array[rows] for name, array in data.arrays.items()}
+
+    own = np.array_split(data.train_rows, num_parts)[part]
+    return [
+        Block(len(rows), map(read, split(rows, size)))
+        for rows in split(own, size * CHUNKS_PER_BLOCK)
+    ]
 
 
 def make_rows(batch: Batch, num_classes: int | None, weight_unit: float = 1.0) -> Rows:
@@ -86,8 +97,12 @@ def make_rows(batch: Batch, num_classes: int | None, weight_unit: float = 1.0) -
     )
 
 
-def count_processors() -> int:
-    """Returns the processors that this process may use."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+@functools.cache
+def _start_threads() -> ThreadPoolExecutor:
+    """One pool serves all passes, since Arrow keeps memory for each new thread."""
+    has_affinity = hasattr(os, "sched_getaffinity")
+    count = len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count() or 1
+    return ThreadPoolExecutor(min(count, MAX_THREADS), "diamond-pass")
+
+
+_find_libraries = functools.cache(ThreadpoolController)

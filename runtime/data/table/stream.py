@@ -53,6 +53,7 @@ class StreamedTable:
 
     Attributes:
         num_examples: Number of training examples.
+        train_counts: The same for each block.
         num_classes: Number of classes. None for regression and binary cross-entropy.
         fingerprint: Digests that identify the files.
         counts: Example counts. Only held-out rows that are evaluated are included.
@@ -72,7 +73,7 @@ class StreamedTable:
         self.fingerprint = reader.fingerprint
         self._reader = reader
         held_out_counts = np.array(reader.split.counts)
-        train_counts = count_rows(reader.blocks) - held_out_counts
+        self.train_counts = train_counts = count_rows(reader.blocks) - held_out_counts
         self.num_examples = int(train_counts.sum())
         if batch_size == 1 and not self.num_examples:
             raise DataError(NO_TRAINING_ROWS)
@@ -137,15 +138,8 @@ class StreamedTable:
         batch = concat_batches(list(map_in_threads(read, self._held_out_blocks)))
         return self._expand(select_rows(batch, self._held_out_rows))
 
-    @property
-    def num_blocks(self) -> int:
-        """The number of row blocks."""
-        return len(self._reader.blocks)
-
     def iter_chunks(self, block_index: int, size: int) -> Iterator[Batch]:
         """Yields the training rows of a block in order, at most `size` at a time."""
-        if self._reader.blocks[block_index].is_held_out:
-            return
         for examples, is_held_out in self._reader.iter_pieces(block_index):
             if is_held_out.any():
                 rows = np.flatnonzero(~is_held_out)

@@ -9,6 +9,7 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.data import sampling
 from diamond.runtime.data.table import open as table
 from diamond.runtime.data.table import pieces
 from diamond.runtime.failures import (
@@ -19,6 +20,7 @@ from diamond.runtime.failures import (
     SetupError,
 )
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.sums import rows as chunks
 from diamond.runtime.training.metrics import read_records
 from diamond.runtime.training.session import open_session
 from diamond.runtime.training.status import read_status
@@ -85,6 +87,43 @@ def test_a_streamed_table_is_scaled_and_held_out_like_one_in_memory(tmp_path, re
     assert result.metrics == pytest.approx(in_memory.metrics)
     assert len(result.sites) == 2
     assert result.metrics["accuracy"] > 0.6
+
+
+@pytest.mark.parametrize("misleads", ["no", "constant", "separated"])
+def test_a_sample_only_supplies_the_start(tmp_path, streamed, monkeypatch, misleads):
+    rows = make_rows(4000).take(np.random.default_rng(1).permutation(4000))
+    if misleads != "no":  # in the rows with which each block begins
+        is_sampled = np.arange(len(rows)) % 2000 < 500
+        wrong = 0.0 if misleads == "constant" else rows["sick"].to_numpy()
+        dose = np.where(is_sampled, wrong, rows["dose"].to_numpy())
+        rows = rows.set_column(1, "dose", pa.array(dose))
+    write_sites(tmp_path, rows, 1, row_group_size=2000)
+    text = write_scheme(1).replace("categories = [ward]; ", "").replace("2.0", "0.0")
+    monkeypatch.setattr(pieces, "PIECE_VALUES", 750)
+    plain = train(tmp_path, text, "plain")
+    monkeypatch.setattr(sampling, "MIN_ROWS_TO_SAMPLE", 1000)
+    counts, make_chunk = [], chunks.make_rows
+    monkeypatch.setattr(
+        chunks,
+        "make_rows",
+        lambda x, *r: counts.append(len(x["x"])) or make_chunk(x, *r),
+    )
+    result = train(tmp_path, text)
+    expected = read_coefficients(tmp_path / "plain")
+    np.testing.assert_allclose(read_coefficients(tmp_path / "run"), expected, 0, 1e-8)
+    assert result.steps > plain.steps
+    assert sum(counts) < (plain.steps + 2) * len(rows)
+
+
+def test_a_change_in_the_middle_of_a_file_is_noticed_on_resuming(tmp_path, streamed):
+    rows = make_rows(8000)
+    write_sites(tmp_path, rows, 1, compression="none", use_dictionary=False)
+    train(tmp_path, write_scheme(1, train="steps = 1"))
+    path = tmp_path / "site0.parquet"
+    old, new = (np.float64(x).tobytes() for x in (rows["dose"][4000].as_py(), 0.5))
+    path.write_bytes(path.read_bytes().replace(old, new))
+    with pytest.raises(RunError, match="has changed since this run first read it"):
+        train(tmp_path, write_scheme(1))
 
 
 def test_an_error_in_a_piece_has_the_row_of_the_file(tmp_path, streamed):
@@ -160,7 +199,7 @@ def test_a_site_without_rows_is_named(tmp_path, count, held_out, error):
         ("bytes = 1 kB", InvalidSchemeError, "would leave this site in"),
         ("daily = 700 B", RunError, "allows 700 B a day"),
         ("columns = [age, dose, ward, sick]", DataError, "the scheme uses `w`"),
-        ("examples = 361", DataError, "site 0: a pass has the site's 360 training"),
+        ("examples = 361", DataError, "site 0: a pass may have 360 of the"),
         ("rows = 130", DataError, "site 0: .*fewer than 130 distinct rows"),
     ],
 )
