@@ -10,9 +10,6 @@ step that raises the objective is shortened, at the cost of a pass.
 
 A site sends the gradient and the Hessian's triangles: about `features^2 / 2` numbers a
 pass for each pair of outputs.
-
-The test for separation follows Albert and Anderson, "On the existence of maximum
-likelihood estimates in logistic regression models" (1984).
 """
 
 from collections.abc import Mapping
@@ -25,16 +22,11 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic
 from diamond.runtime.data import sampling
-from diamond.runtime.sums import likelihoods, moments
+from diamond.runtime.sums import degeneracy, likelihoods, moments
 from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
-from diamond.runtime.sums.moments import Array, name_columns
+from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.warm_start import start_from_sample
 
-# Columns are collinear if their correlation matrix has an eigenvalue under this.
-COLLINEAR = 1e-11
-# A direction separates if the rows that it moves away from their class are this
-# negligible beside those that it moves towards it.
-SEPARATING = 1e-6
 # Fits that exist have mostly ended by then, and never pay for the test.
 STEPS_BEFORE_SEPARATION_TEST = 5
 # A sample's solution is no closer than this to that of all rows anyway.
@@ -134,12 +126,12 @@ class _Regression:
         }
         if not self.has_classes:
             return sums | {"rows": np.array(np.count_nonzero(weights), float)}
-        sums["margins"] = np.zeros((2, 2))
+        # The weights show the separation of all rows, and the last step that of some.
+        sums["moves"] = np.zeros((2, 2))
         if not self.l2 and params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST:
-            for row, direction in enumerate((scores, params["step"].T @ design)):
-                logits = self.contrasts @ direction
-                gains = (logits[y, np.arange(len(y))] - logits) * weights
-                sums["margins"][row] = -gains[gains < 0].sum(), gains[gains > 0].sum()
+            for row, change in enumerate((scores, params["step"].T @ design)):
+                logits = self.contrasts @ change
+                sums["moves"][row] = degeneracy.sum_moves(logits, y, weights)
         return sums | {"classes": np.bincount(y, weights, len(self.contrasts))}
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
@@ -148,7 +140,11 @@ class _Regression:
         weights, step = params["weights"], params["step"]
         objective = totals[LOSS] + self.l2 / 2 * np.sum(weights[1:] ** 2)
         if self.has_classes:
-            self._check_separation(params, totals["margins"])
+            for change, moves in zip((weights, step), totals["moves"], strict=True):
+                scaled = (params["spread"][:, None] * change)[1:]
+                degeneracy.check_separation(
+                    self.columns, scaled, moves, totals["classes"]
+                )
             rise, descent = objective - params["objective"], params["descent"]
             if rise > 1e-10 * objective:  # Go back to the minimum of a parabola.
                 keep = np.clip(descent / (2 * (rise + descent)), 0.1, 0.5)
@@ -168,10 +164,11 @@ class _Regression:
         if not is_accurate:
             return {"center": mean}
         if not self.l2:
-            spread[self._find_references(mean, spread)] = 0
+            spread[degeneracy.find_references(self.columns, mean, spread)] = 0
         used, total, gradient = spread > 0, gram[0, 0], totals["gradient"]
         scatter = scatter[np.ix_(used, used)]
-        self._check_collinearity(scatter, used)
+        names = np.array(self.columns.features)[used]
+        degeneracy.check_collinearity(names, scatter, self.l2)
         cross = (np.outer(mean - center, gradient[0]) - gradient[1:])[used]
         weights, ridge = np.zeros_like(gradient), self.l2 * np.eye(len(scatter))
         if self.has_classes:
@@ -188,14 +185,14 @@ class _Regression:
         else:
             weights[0] = -gradient[0] / total
             weights[1:][used] = _solve(scatter + ridge, cross)
+        descent = abs(gradient[0] @ weights[0]) + np.sum(cross * weights[1:][used])
         return {
             "center": mean,
             "spread": np.r_[1, spread],
             "weights": weights,
             "step": weights,
             "objective": totals[LOSS],
-            "descent": np.abs(gradient[0] @ weights[0])
-            + np.sum(cross * weights[1:][used]),
+            "descent": descent,
             "num_steps": np.ones(()),
         }
 
@@ -206,88 +203,47 @@ class _Regression:
         size, outputs = weights.shape
         used = np.repeat(spread > 0, outputs)
         penalty = self.l2 * np.repeat(np.arange(size) > 0, outputs)
-        blocks = moments.unpack_gram(
-            moments.unpack_gram(totals["hessian"]).transpose(1, 2, 0)
-        )
-        hessian = blocks.transpose(0, 2, 1, 3).reshape(weights.size, -1) + np.diag(
-            penalty
-        )
-        inverse = np.zeros_like(hessian)
-        inverse[np.ix_(used, used)] = _solve(
-            hessian[np.ix_(used, used)], np.eye(used.sum())
-        )
+        blocks = moments.unpack_gram(totals["hessian"])  # for each pair of outputs
+        blocks = moments.unpack_gram(blocks.transpose(1, 2, 0)).transpose(0, 2, 1, 3)
+        hessian = blocks.reshape(weights.size, -1) + np.diag(penalty)
+        inverse, both = np.zeros_like(hessian), np.ix_(used, used)
+        inverse[both] = _solve(hessian[both], np.eye(used.sum()))
         gradient = totals["gradient"].ravel() + penalty * weights.ravel()
         step = -(inverse @ gradient).reshape(weights.shape)
         descent = -gradient @ step.ravel()
 
-        # The steps shrink ever faster, so the next one bounds the error that is left.
         length, before = (np.linalg.norm(spread * x) for x in (step, params["step"]))
-        variance, unit = 1.0, 1.0
-        if not self.has_classes:
+        has_stalled = 2 * length >= before  # Near the solution, only rounding does so.
+        variance, bound = 1.0, self.tolerance
+        if self.has_classes:
+            # Newton's method squares the error, with the factor of the last two steps.
+            is_done = length**2 <= bound and length**3 <= bound * before**2
+            is_done |= has_stalled and descent < 1e-16 * objective
+        else:
             freedom = totals["rows"] - used.sum()
             variance = max(totals[LOSS] - descent, 0) / freedom if freedom > 0 else 0
-            unit = np.hypot(
-                np.linalg.norm((spread * weights)[1:]),
-                np.sqrt(totals[LOSS] / hessian[0, 0]),
-            )
-        is_close = length**2 <= self.tolerance * unit * max(before, length)
-        if self.has_classes and length**2 <= self.tolerance:  # Newton squares errors.
-            is_close |= length**3 <= self.tolerance * before**2
-        is_rounding = 2 * length >= before and (
-            not self.has_classes or descent < 1e-16 * objective
-        )
-        covariance = (
-            inverse.reshape(size, outputs, size, outputs) * variance * (not self.l2)
-        )
-        covariance = np.einsum(
-            "iajb,ka,kb->kij", covariance, self.reported, self.reported
-        )
-        to_units = self._map_to_units(params)
-        variances = np.sum((to_units @ covariance) * to_units, -1).T
+            explained = np.sum((spread * weights)[1:] ** 2)
+            bound *= np.sqrt(explained + totals[LOSS] / hessian[0, 0])
+            is_done = has_stalled
+        # Steps shrink at least by a constant factor, so the next one is this small.
+        is_done |= length**2 <= bound * max(before, length)
+        covariance = inverse.reshape(size, outputs, size, outputs) * variance
         return {
             "weights": weights + step,
             "step": step,
-            "errors": np.sqrt(np.maximum(variances, 0)),
+            "errors": self._find_errors(params, covariance),
             "objective": np.asarray(objective),
             "descent": np.asarray(descent),
             "num_steps": params["num_steps"] + 1,
-            "is_done": np.array(is_close or is_rounding, float),
+            "is_done": np.array(is_done, float),
         }
 
-    def _find_references(self, mean: Array, spread: Array) -> list[int]:
-        """Returns the first value of each category, which the intercept stands for."""
-        references, end = [], len(mean)
-        for values in reversed(list(self.columns.categories.values())):
-            group = np.arange(end - len(values), end)
-            if abs(mean[group].sum() - 1) < COLLINEAR:  # No row lacks a value.
-                references += group[spread[group] > 0][:1].tolist()
-            end -= len(values)
-        return references
-
-    def _check_collinearity(self, scatter: Array, used: Array) -> None:
-        matrix = scatter + self.l2 * np.eye(len(scatter))
-        norms = np.sqrt(np.diag(matrix))
-        values, vectors = np.linalg.eigh(matrix / norms / norms[:, None])
-        is_involved = np.linalg.norm(vectors[:, values < COLLINEAR], axis=1) > 1e-4
-        if is_involved.any():
-            names = name_columns(np.array(self.columns.features)[used][is_involved])
-            raise FitError(
-                f"the columns {names} are collinear, so their coefficients are not "
-                f"determined: leave one out, or {'raise' if self.l2 else 'set'} `l2`"
-            )
-
-    def _check_separation(self, params: Arrays, margins: Array) -> None:
-        """The weights show complete separation, and the last step that of some rows."""
-        for name, (losses, gains) in zip(("weights", "step"), margins, strict=True):
-            if losses < SEPARATING * gains:
-                sizes = np.linalg.norm(params[name], axis=1)[1:] * params["spread"][1:]
-                order = np.argsort(-sizes)[: np.sum(sizes > 0.05 * sizes.max())]
-                raise FitError(
-                    f"the classes of `{self.columns.target}` are separated by "
-                    f"{name_columns(self.columns.features[i] for i in order)} in "
-                    "some or all rows, so the coefficients grow without bound: set "
-                    "`l2`, or leave out a column that gives the class away"
-                )
+    def _find_errors(self, params: Arrays, covariance: Array) -> Array:
+        """Converts the weights' covariance to the coefficients' standard errors."""
+        reported, to_units = self.reported, self._map_to_units(params)
+        by_class = np.einsum("iajb,ka,kb->kij", covariance, reported, reported)
+        variances = np.sum((to_units @ by_class) * to_units, -1).T
+        return np.asarray(np.sqrt(np.maximum(variances, 0)))
 
     def _map_to_units(self, params: Arrays) -> Array:
         """Returns the matrix that converts weights to the columns' own units."""
@@ -319,16 +275,11 @@ class _Regression:
     def tabulate(self, params: Arrays) -> list[dict[str, Any]]:
         weights = self._map_to_units(params) @ params["weights"] @ self.reported.T
         errors = np.where(params["errors"] > 0, params["errors"], np.nan)
-        table = []
-        for k in range(weights.shape[1]):
+        names, table = ("(intercept)", *self.columns.features), []
+        for k, name in enumerate(self.columns.classes[-weights.shape[1] :] or [""]):
             values = {"coefficient": weights[:, k]}
             values |= {} if self.l2 else {"standard_error": errors[:, k]}
-            label = (
-                {"class": self.columns.classes[k - weights.shape[1]]}
-                if self.has_classes
-                else {}
-            )
-            names = ("(intercept)", *self.columns.features)
+            label = {"class": name} if self.has_classes else {}
             table += [label | row for row in moments.make_table(names, values)]
         return table
 

@@ -179,6 +179,13 @@ def test_a_separating_column_is_named(classes, every):
     assert_agrees(fit(Logistic(1.0), x, y), judge(1.0, x, y))
 
 
+def test_a_misspelled_class_is_named():
+    x, y, _ = make_rows()
+    y[x[:, 0].argmax()] = 2
+    with pytest.raises(FitError, match="check the rare class `Yes`"):
+        fit(Logistic(), x, y, classes=("no", "yes", "Yes"))
+
+
 def test_an_outlier_is_not_taken_for_separation():
     x, y, _ = make_rows()
     plain = fit(Logistic(), x, y).arrays["coefficients"]

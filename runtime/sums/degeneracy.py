@@ -1,0 +1,74 @@
+"""Finds the columns for which a regression has no unique or no finite solution.
+
+The test for separation follows Albert and Anderson, "On the existence of maximum
+likelihood estimates in logistic regression models" (1984): there is no finite solution
+if some direction moves rows towards their class, and none away from it.
+"""
+
+import numpy as np
+
+from diamond.runtime.sums.contract import Columns, FitError
+from diamond.runtime.sums.moments import Array, name_columns
+
+# Columns are collinear if their correlation matrix has an eigenvalue under this.
+COLLINEAR = 1e-11
+# Moves away from a class count as none if they are this small beside the others.
+SEPARATING = 1e-6
+
+
+def find_references(columns: Columns, mean: Array, spread: Array) -> list[int]:
+    """Returns the first value of each category, which the intercept stands for."""
+    references, end = [], len(mean)
+    for values in reversed(list(columns.categories.values())):
+        group = np.arange(end - len(values), end)
+        if abs(mean[group].sum() - 1) < COLLINEAR:  # No row lacks a value.
+            references += group[spread[group] > 0][:1].tolist()
+        end -= len(values)
+    return references
+
+
+def check_collinearity(names: Array, scatter: Array, l2: float) -> None:
+    """Raises `FitError` if the penalized scatter matrix is singular."""
+    matrix = scatter + l2 * np.eye(len(scatter))
+    norms = np.sqrt(np.diag(matrix))
+    values, vectors = np.linalg.eigh(matrix / norms / norms[:, None])
+    is_involved = np.linalg.norm(vectors[:, values < COLLINEAR], axis=1) > 1e-4
+    if is_involved.any():
+        raise FitError(
+            f"the columns {name_columns(names[is_involved])} are collinear, so their "
+            f"coefficients are not determined: leave one out, or "
+            f"{'raise' if l2 else 'set'} `l2`"
+        )
+
+
+def sum_moves(logits: Array, y: Array, weights: Array) -> tuple[float, float]:
+    """Sums how far a change of logits moves rows from their class, and towards it."""
+    gains = (logits[y, np.arange(len(y))] - logits) * weights
+    return -gains[gains < 0].sum(), gains[gains > 0].sum()
+
+
+def check_separation(
+    columns: Columns, direction: Array, moves: Array, classes: Array
+) -> None:
+    """Raises `FitError` if a direction separates the classes.
+
+    Args:
+        columns: For the names.
+        direction: `[features, outputs]`, for standardized columns.
+        moves: The total of `sum_moves` for it.
+        classes: The weight of each class.
+    """
+    away, towards = moves
+    if away >= SEPARATING * towards:
+        return
+    sizes = np.linalg.norm(direction, axis=1)
+    largest = np.argsort(-sizes)[: np.sum(sizes > 0.05 * sizes.max())]
+    advice = "set `l2`, or leave out a column that gives the class away"
+    # So few rows are easily separated, and are often a misspelled class.
+    if classes.min() <= len(sizes) * classes.sum() / columns.num_rows:
+        advice = f"check the rare class `{columns.classes[classes.argmin()]}`, {advice}"
+    raise FitError(
+        f"the classes of `{columns.target}` are separated by "
+        f"{name_columns(columns.features[i] for i in largest)} in some or all rows, so "
+        f"the coefficients grow without bound: {advice}"
+    )
