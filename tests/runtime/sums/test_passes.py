@@ -38,6 +38,14 @@ from tests.helpers.studies import Watcher
 pytestmark = pytest.mark.usefixtures("fp64")
 ROWS = make_rows()
 ONE_FILE = 'files = "site0.parquet"'
+VECTOR = pa.struct(
+    {
+        "type": pa.int8(),
+        "size": pa.int32(),
+        "indices": pa.list_(pa.int32()),
+        "values": pa.list_(pa.float64()),
+    }
+)
 CHIPS = "replicas over chip { }"
 
 
@@ -253,3 +261,23 @@ def test_a_users_algorithm_is_two_functions(run_own):
 def test_a_broken_contract_is_explained(run_own, change, error):
     with pytest.raises((RunError, InvalidSchemeError), match=error):
         run_own[1](make_mean(**change))
+
+
+@pytest.mark.parametrize("is_sparse", [False, True])
+def test_spark_vectors_and_partition_folders_keep_their_digits(
+    tmp_path, streamed, is_sparse
+):
+    for ward in "abc":
+        own = ROWS.filter(pa.array(ROWS["ward"].to_numpy() == ward))
+        pairs = zip(own["age"].to_pylist(), own["dose"].to_pylist(), strict=True)
+        vectors = [
+            {"type": 0, "size": 2, "indices": [0, 1], "values": list(pair)}
+            if is_sparse and index % 2
+            else {"type": 1, "size": None, "indices": None, "values": list(pair)}
+            for index, pair in enumerate(pairs)
+        ]
+        own = own.select(["sick", "w"]).append_column("v", pa.array(vectors, VECTOR))
+        (tmp_path / "t" / f"ward={ward}").mkdir(parents=True)
+        pq.write_table(own, tmp_path / "t" / f"ward={ward}" / "part-0.parquet")
+    train(tmp_path, write_scheme(2, data='files = "t"').replace("age, dose", "v"))
+    assert_pooled(tmp_path / "run")
