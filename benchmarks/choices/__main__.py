@@ -41,7 +41,7 @@ def main() -> None:
     )
     stages = "calibrate", "predict", "train", "time", "report"
     parser.add_argument("stage", choices=stages)
-    parser.add_argument("--seed", type=int, default=0, help="of the situations")
+    parser.add_argument("--seed", type=int, default=1, help="of the situations")
     arguments, results = parser.parse_args(), Journal([FILE], print)
     match arguments.stage:
         case "calibrate":

@@ -104,20 +104,32 @@ def draw_thin_links(seed: int, count: int, machine: Machine) -> Iterator[Situati
         name, task = list(TASKS.items())[index % len(TASKS)]
         rate = _draw_rate(draws, 0.3e6, MOST_RELAYED / task.hosts)
         search = _plan(name, ("auto", "auto"), rate, task.latency, machine)
-        own = map(_get_exchange, search.choose(search.list_candidates(), 2))
-        yield _describe(search, name, rate, task.latency, [*own, *RIVALS])
+        priced = search.list_candidates()
+        own = map(_get_exchange, search.choose(priced, 2))
+        yield _describe(search, priced, name, rate, task.latency, [*own, *RIVALS])
 
 
 def draw_fast_links(seed: int, count: int, machine: Machine) -> Iterator[Situation]:
-    """Yields the first situations in which the planner leaves gradients as they are."""
-    draws = random.Random(seed)
-    while count:
+    """Yields the first situations in which the planner leaves gradients as they are.
+
+    Raises:
+        ValueError: If it does so on hardly any link.
+    """
+    draws, exchanges = random.Random(seed), [("synchronous", x) for x in CODECS]
+    # A task is traced once. Another bandwidth changes only the prices.
+    searches = {x: _plan(x, ("synchronous", "auto"), 1e9, 0.0, machine) for x in TASKS}
+    for _ in range(100 * count):
         name, rate = draws.choice(list(TASKS)), _draw_rate(draws, 30e6, 10e9)
-        search = _plan(name, ("synchronous", "auto"), rate, 0.0, machine)
-        if search.choose(search.list_candidates())[0].values[CODEC] == "none":
+        search = searches[name]
+        priced = [
+            search.pricer.price_at(x, "host", rate) for x in search.list_candidates()
+        ]
+        if min(priced, key=lambda x: search.get_run(x).seconds).values[CODEC] == "none":
+            yield _describe(search, priced, name, rate, 0.0, exchanges)
             count -= 1
-            exchanges = [("synchronous", codec) for codec in CODECS]
-            yield _describe(search, name, rate, 0.0, exchanges)
+            if not count:
+                return
+    raise ValueError("the planner compresses on nearly all links")
 
 
 def _draw_rate(draws: random.Random, low: float, high: float) -> float:
@@ -138,9 +150,14 @@ def _get_exchange(candidate: Candidate) -> Exchange:
 
 
 def _describe(
-    search: Search, task: str, rate: float, latency: float, exchanges: list[Exchange]
+    search: Search,
+    candidates: Sequence[Candidate],
+    task: str,
+    rate: float,
+    latency: float,
+    exchanges: list[Exchange],
 ) -> Situation:
-    priced = {_get_exchange(each): each for each in search.list_candidates()}
+    priced = {_get_exchange(each): each for each in candidates}
     exchanges = list(dict.fromkeys(exchanges))
     steps = [priced[each].penalty.factor for each in exchanges]
     seconds = [search.get_run(priced[each]).step.seconds for each in exchanges]

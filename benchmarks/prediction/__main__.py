@@ -1,6 +1,6 @@
 """Predicts the step times of drawn schemes and links, then measures them. Needs root.
 
-    python -m benchmarks.prediction --seed 2 docs/costs.jsonl
+    python -m benchmarks.prediction --seed 3 docs/costs.jsonl
 
 All predictions are written to the file before the first scheme runs. The command then
 measures what the file lacks, and prints the errors.
@@ -41,7 +41,7 @@ def main() -> None:
     """Goes on from what the file holds."""
     parser = argparse.ArgumentParser("python -m benchmarks.prediction")
     parser.add_argument("file", type=Path, help="of predictions and measurements")
-    parser.add_argument("--seed", type=int, default=2, help="if the file is new")
+    parser.add_argument("--seed", type=int, default=3, help="if the file is new")
     parser.add_argument("--schemes", type=int, default=10, help="if the file is new")
     parser.add_argument("--at-most", type=int, help="schemes to measure this time")
     arguments = parser.parse_args()

@@ -60,18 +60,28 @@ def main() -> None:
             sys.exit("a host has failed; see above")
 
 
-def _print_times(axis: MeshAxis, sent_bytes: float) -> None:
-    peers, size = join_hosts(), axis.size
-    mesh, spec = Mesh(np.array(jax.devices()), ("host",)), PartitionSpec("host")
-    ring = tuple((rank, (rank + 1) % size) for rank in range(size))
+def make_collective(kind: str, size: int) -> Callable[[jax.Array], jax.Array]:
+    """Returns one of `KINDS` for vectors, over an axis `host` of that size."""
     collectives = (
         lambda x: jax.lax.psum(x, "host"),
         lambda x: jax.lax.all_gather(x, "host"),
         lambda x: jax.lax.all_to_all(x.reshape(size, -1), "host", 0, 0),
         lambda x: jax.lax.psum_scatter(x, "host", tiled=True),
-        lambda x: jax.lax.ppermute(x, "host", ring),
+        lambda x: jax.lax.ppermute(x, "host", _make_ring(size)),
     )
-    for kind, collective in zip(KINDS, collectives, strict=True):
+    return collectives[KINDS.index(kind)]
+
+
+def _make_ring(size: int) -> tuple[tuple[int, int], ...]:
+    return tuple((rank, (rank + 1) % size) for rank in range(size))
+
+
+def _print_times(axis: MeshAxis, sent_bytes: float) -> None:
+    peers, size = join_hosts(), axis.size
+    mesh, spec = Mesh(np.array(jax.devices()), ("host",)), PartitionSpec("host")
+    ring = _make_ring(size)
+    for kind in KINDS:
+        collective = make_collective(kind, size)
         rows = max(1, round(sent_bytes / Message(kind, "f32", size).wire_bytes(size)))
         pairs = ring if kind == "collective-permute" else ()
         message = Message(kind, "f32", rows * size, pairs=pairs)

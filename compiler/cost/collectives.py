@@ -1,10 +1,57 @@
 """The time of collectives on either engine: over a mesh, or through a coordinator."""
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
+from diamond.compiler.cost.compute import find_slowdown
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.transports import FRAME_RATIO, estimate_mean_seconds
+
+# gloo and TCP run on one thread of the host, like the start of a step, so that is the
+# unit of their processor time. `benchmarks/prediction/host_time.py` measured it for
+# each kind of collective, and for the bytes, on 2 and 4 hosts.
+_STARTS = {
+    "all-reduce": 2.2,
+    "all-gather": 1.6,
+    "all-to-all": 1.4,
+    "reduce-scatter": 4.5,
+    "collective-permute": 1.3,
+}
+_BYTES_PER_START = 200_000
+
+
+class HostTime(NamedTuple):
+    """The processor time of a step's collectives.
+
+    Attributes:
+        seconds: All of it.
+        beside_link: The part that passes while the link transmits.
+    """
+
+    seconds: float
+    beside_link: float
+
+
+def estimate_host_time(
+    plan: Plan,
+    axis: MeshAxis,
+    rates: Iterable[tuple[Message, float]],
+    machine: Machine,
+    engine: Engine,
+) -> HostTime:
+    """Returns the mean for `(message, sends a step)` over an axis, if gloo has them."""
+    has_coordinator = engine == "actors" and axis == plan.axes[0]
+    if machine.transport != "gloo" or has_coordinator or not axis.bandwidth:
+        return HostTime(0.0, 0.0)
+    start = machine.step_seconds * find_slowdown(plan, machine)
+    seconds = beside_link = 0.0
+    for message, rate in rates if axis.size > 1 else ():
+        num_bytes = message.wire_bytes(axis.size)
+        copying = start * num_bytes / _BYTES_PER_START
+        seconds += rate * (start * _STARTS[message.kind] + copying)
+        beside_link += rate * min(copying, 8 * num_bytes / axis.bandwidth)
+    return HostTime(seconds, beside_link)
 
 
 def estimate_link_seconds(

@@ -6,7 +6,7 @@ from diamond.compiler.cost.codecs import (
     estimate_coding_seconds,
     estimate_zero_coding_seconds,
 )
-from diamond.compiler.cost.collectives import estimate_link_seconds
+from diamond.compiler.cost.collectives import estimate_host_time, estimate_link_seconds
 from diamond.compiler.cost.compute import (
     estimate_compute_seconds,
     estimate_update_seconds,
@@ -26,7 +26,8 @@ class StepTime(NamedTuple):
     Attributes:
         seconds: The sum of `compute`, `coding` and `exposed`.
         compute: The gradient and the update.
-        coding: For every axis, what its exchanges compute: codecs and outer steps.
+        coding: For every axis, what its exchanges compute: codecs and outer steps,
+            and on a CPU the collectives themselves.
         wire: For each axis that declares a link, the time for which that is busy.
             Collectives over other axes are taken to cost nothing.
         exposed: For the same axes, the time for which the device waits.
@@ -50,13 +51,13 @@ def estimate_step_time(
     compute = estimate_compute_seconds(plan, machine)
     links = [axis for axis in plan.axes if axis.bandwidth]
     coding = {a.name: estimate_zero_coding_seconds(plan, a, machine) for a in plan.axes}
-    wire = {
-        axis.name: estimate_link_seconds(
-            plan, axis, plan.iter_strategy_rates(axis), machine, engine
-        )
-        for axis in links
-    }
-    exposed = dict(wire)
+    wire, exposed = {}, {}
+    for axis in links:
+        rates = list(plan.iter_strategy_rates(axis))
+        wire[axis.name] = estimate_link_seconds(plan, axis, rates, machine, engine)
+        host = estimate_host_time(plan, axis, rates, machine, engine)
+        coding[axis.name] += host.seconds
+        exposed[axis.name] = wire[axis.name] - host.beside_link
     overlapped = []
     for exchange in plan.exchanges:
         rounds_per_step = exchange.num_due(plan.steps) / max(plan.steps, 1)
@@ -71,14 +72,18 @@ def estimate_step_time(
             coding[name] += rounds_per_step * twins
         coding[name] += rounds_per_step * round_coding
         for axis in links:
-            rates = plan.iter_exchange_rates(exchange, axis)
+            rates = list(plan.iter_exchange_rates(exchange, axis))
             seconds = estimate_link_seconds(plan, axis, rates, machine, engine)
+            host = estimate_host_time(plan, axis, rates, machine, engine)
             wire[axis.name] += seconds
+            coding[axis.name] += host.seconds
+            waiting = seconds - host.beside_link
             if axis.name == name and is_hidden:
-                round_seconds = seconds / rounds_per_step + round_coding
+                round_seconds = (waiting + host.seconds) / rounds_per_step
+                round_seconds += round_coding
                 overlapped.append((exchange, rounds_per_step, round_seconds))
             else:
-                exposed[axis.name] += seconds
+                exposed[axis.name] += waiting
 
     # What one axis waits for is time in which the means of the outer ones cross.
     update = estimate_update_seconds(plan, machine)

@@ -170,7 +170,18 @@ def test_an_overlapped_step_takes_as_long_as_its_slowest_chain():
 def test_twins_cost_the_host_a_copy_of_each_tensor_and_a_start(engine, copying):
     machine = replace(CPU, step_seconds=0.5)
     step = estimate_step_time(plan_of(words.Pipelined()), machine, engine)
-    assert step.coding["host"] == approx(0.24 + copying)
+    gloo = 0.5 * (2.2 + 400 / 200_000) if engine == "mesh" else 0
+    assert step.coding["host"] == approx(0.24 + copying + gloo)
+
+
+@pytest.mark.parametrize(("bandwidth", "added"), [(800.0, 4 * FRAMES), (3.2e6, 0.002)])
+def test_gloo_copies_its_bytes_while_the_link_transmits(bandwidth, added):
+    plan = plan_of(axis=replace(HOST, bandwidth=bandwidth))
+    step = estimate_step_time(plan, replace(CPU, step_seconds=1.0))
+    assert step.seconds == approx(2 + 0.24 + 2.2 + added, abs=1e-4)
+    assert estimate_step_time(plan, replace(GPU, step_seconds=1.0)).coding == approx(
+        {"host": 0.24}
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,92 @@
+"""Times what gloo's collectives add to a step on a link that is fast. Needs root.
+
+    python -m benchmarks.prediction.host_time --hosts 2
+
+Each follows products of some milliseconds, which evict gloo and TCP from the caches, as
+a step does. Hosts that share a core each see the time of both.
+"""
+
+import argparse
+import functools
+import os
+import sys
+import time
+from collections.abc import Callable
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from benchmarks import network
+from benchmarks.frontier import footing
+from benchmarks.frontier.diamond_steps import join_hosts
+from benchmarks.prediction.collectives import KINDS, make_collective
+from diamond.compiler.plan import Message
+
+RATE, BURST_BYTES = "10gbit", "32768"
+# Values in the operand: one message that is all overhead, and one of 1 MiB.
+SIZES = (256, 2**18)
+TURNS = 40
+
+
+def main() -> None:
+    """Starts itself on every host."""
+    parser = argparse.ArgumentParser("python -m benchmarks.prediction.host_time")
+    parser.add_argument("--hosts", type=int, default=2)
+    parser.add_argument("--is-host", action="store_true", help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if arguments.is_host:
+        _print_times(arguments.hosts)
+        return
+    command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--is-host"]
+    with network.opened(arguments.hosts) as net:
+        for host in net.hosts:
+            host.shape(RATE, BURST_BYTES)
+        if any(network.run_on(net, command)):
+            sys.exit("a host has failed; see above")
+
+
+def _print_times(size: int) -> None:
+    footing.take(int(os.environ["RANK"]))
+    peers = join_hosts()
+    cases = [(kind, count) for kind in KINDS for count in SIZES]
+    steps = [_prepare_step(lambda x: x, SIZES[0])]
+    steps += [_prepare_step(make_collective(k, size), count) for k, count in cases]
+    turns = np.array([list(map(_time_step, steps)) for _ in range(TURNS)])
+    bare = np.median(turns[:, 0])
+    extra = dict(zip(cases, np.median(turns[:, 1:] - turns[:, :1], 0), strict=True))
+    if peers.rank == 0:
+        print(f"the products take {bare * 1e3:.1f} ms")
+    for kind in KINDS if peers.rank == 0 else ():
+        small, large = (extra[kind, count] for count in SIZES)
+        sent = Message(kind, "f32", SIZES[1]).wire_bytes(size)
+        per_byte = (large - small) / sent
+        print(f"{kind}: {small * 1e3:.2f} ms, and {per_byte * 1e9:.1f} ns a byte sent")
+    peers.all_gather(None)
+
+
+def _prepare_step(
+    collective: Callable[[jax.Array], jax.Array], count: int
+) -> Callable[[], jax.Array]:
+    def step(matrix: jax.Array, values: jax.Array) -> jax.Array:
+        return collective(values * (matrix @ matrix).max())
+
+    mesh, spec = Mesh(np.array(jax.devices()), ("host",)), PartitionSpec("host")
+    put = functools.partial(
+        jax.make_array_from_process_local_data, NamedSharding(mesh, spec)
+    )
+    operands = [put(np.ones(shape, np.float32)) for shape in ((640, 640), count)]
+    mapped = jax.shard_map(step, mesh=mesh, in_specs=spec, out_specs=spec)
+    return functools.partial(jax.jit(mapped), *operands)
+
+
+def _time_step(step: Callable[[], jax.Array]) -> float:
+    """Returns the time of the second of two calls, as the first aligns the hosts."""
+    step().block_until_ready()
+    started = time.perf_counter()
+    step().block_until_ready()
+    return time.perf_counter() - started
+
+
+if __name__ == "__main__":
+    main()
