@@ -1,8 +1,21 @@
 """Describes learning by sums, for `diamondc explain` and for a site that joins."""
 
+from dataclasses import replace
+
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.runtime.sums.passes import Passes
+
+
+def rewrite_equations(plan: Plan) -> Plan:
+    """Returns the plan with the step as a whole, and not as its compiled part."""
+    axes = [axis.name for axis in reversed(plan.axes) if axis.size > 1]
+    equations = (
+        "s = the statistics at x, summed over a device's rows on its host",
+        *(f"s <- sum over {axis} of s, by one all-reduce" for axis in axes),
+        "x <- the model's update, given s; the run ends once the model is done",
+    )
+    return replace(plan, equations=equations, optimizer=None)
 
 
 def describe_passes(passes: Passes, plan: Plan) -> str:
@@ -13,24 +26,22 @@ def describe_passes(passes: Passes, plan: Plan) -> str:
         f"{passes.columns.num_rows:,} rows of "
         f"{format_count(len(passes.columns.features), 'feature')}, fp64"
     )
-    axes = [axis for axis in reversed(plan.axes) if axis.size > 1]
-    step = [
-        "s = the statistics at x, summed over a device's rows on its host",
-        *(f"s <- sum over {axis.name} of s, by one all-reduce" for axis in axes),
-        "x <- the model's update, given s; the run ends once the model is done",
-    ]
+    seconds = plan.wire_seconds()
     sent = [
         [
             name,
             f"{format_bytes(size)} a pass",
             f"{format_bytes(size * plan.steps)} at most",
+            f"{seconds[name] * 1e3:,.1f} ms a pass on its link"
+            if name in seconds
+            else "",
         ]
         for name, size in plan.wire_bytes().items()
         if size
     ]
     sections = {
-        "one step": step,
-        "what leaves a site in each pass": describe_sums(passes) if axes else [],
+        "one step": plan.equations,
+        "what leaves a site in each pass": describe_sums(passes) if sent else [],
         "bytes sent per device": format_table(sent),
     }
     paragraphs = ["\n  ".join([name, *body]) for name, body in sections.items() if body]

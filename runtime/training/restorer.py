@@ -204,9 +204,10 @@ class Restorer:
         abstract = abstract_state(self._init_state())
         if resized_axis := identity.find_resized_axis(saved_meta, self._meta):
             return store.restore_resized(step, abstract, resized_axis)
-        if isinstance(engine, Program) and identity.is_resharded(
-            saved_meta, self._meta
-        ):
+        # Every device has the whole state of a model that learns by sums.
+        may_shard = isinstance(engine, Program) and engine.task.exchanged is None
+        if may_shard and identity.is_resharded(saved_meta, self._meta):
+            assert isinstance(engine, Program)
             old_plan = _rebuild_saved_plan(engine, saved_meta)
             return store.restore_resharded(step, abstract, old_plan, engine.plan)
         return store.restore(step, abstract)

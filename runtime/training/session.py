@@ -67,7 +67,7 @@ from diamond.runtime.processes.peers import (
 )
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.sums.columns import COLUMNS
-from diamond.runtime.sums.explain import describe_passes
+from diamond.runtime.sums.explain import describe_passes, rewrite_equations
 from diamond.runtime.sums.passes import Passes
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.muon.matrices import describe_muon
@@ -128,7 +128,8 @@ class Session:
     def plan(self) -> Plan:
         """The communication plan, derived from shapes without using the mesh."""
         with wrap_value_errors():
-            return plan_scheme(self.scheme, self.task, self.data.example_shapes())
+            plan = plan_scheme(self.scheme, self.task, self.data.example_shapes())
+        return rewrite_equations(plan) if self.passes else plan
 
     def estimate_activations(self) -> Plan:
         """Returns the plan with an estimate of the memory of activations."""

@@ -143,7 +143,8 @@ class ScannedTable(NamedTuple):
         reader = ExampleReader(
             self.blocks, encoder, self.split, self.loss, self.root, self.reading
         )
-        if reader.class_encoding.values:
+        # The result of learning by sums names its classes, and shows no indices.
+        if reader.class_encoding.values and not reader.is_exact:
             log(format_classes(reader.class_encoding.values))
         if self.blocks[0].file.is_format_1:
             if any(map(is_unnamed, self.layout.numbers)):

@@ -43,7 +43,7 @@ SETTINGS = {"numbers": "decimal", "times": "dates"}
 # Each is a way out of a value that does not fit its column.
 ADVICE = {
     "input": "add the column to `categories` or leave it out of `inputs`",
-    "target": "use `cross_entropy` for classes",
+    "target": "use `cross_entropy` for classes (by sums, `logistic`)",
     "time": "write times as in `2024-03-31 14:30`",
     "weight": "choose another `weight`",
     "new": "write it as in training",

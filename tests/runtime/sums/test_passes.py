@@ -67,12 +67,12 @@ def test_any_number_of_sites_gives_the_pooled_model(tmp_path, sites):
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
-def test_devices_of_one_site_share_its_rows(tmp_path, request, is_streamed):
+def test_any_devices_of_a_site_share_its_rows(tmp_path, request, is_streamed):
     if is_streamed:  # The first site has fewer row groups than devices.
         request.getfixturevalue("streamed")
     write_sites(tmp_path, ROWS, 2, row_group_size=400)
-    text = write_scheme("2; chip = 2", more=CHIPS)
-    train(tmp_path, text)
+    train(tmp_path, write_scheme("2; chip = 3", more=CHIPS, train="steps = 2"))
+    train(tmp_path, write_scheme("2; chip = 2", more=CHIPS))
     assert_pooled(tmp_path / "run")
 
 
