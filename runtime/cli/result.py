@@ -2,7 +2,7 @@
 
 import dataclasses
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -22,6 +22,7 @@ def print_result(
     wire_bytes: Mapping[str, float],
     output_format: str,
     counts: "IslandCounts | None" = None,
+    table: list[dict[str, Any]] | None = None,
 ) -> None:
     """Prints a summary or JSON to stdout.
 
@@ -31,11 +32,13 @@ def print_result(
         wire_bytes: The plan's bytes per step and device, by mesh axis.
         output_format: "text" or "json".
         counts: Those of a run with a coordinator. Otherwise they are null in JSON.
+        table: That of a model that learns by sums. By default, it is read from the run.
     """
     from diamond.runtime.inference.sums import has_table, tabulate_run
 
     run_dir = result.checkpoint.parent.parent
-    table = tabulate_run(run_dir) if has_table(run_dir) else []
+    if table is None:
+        table = tabulate_run(run_dir) if has_table(run_dir) else []
     if output_format == "json":
         data = {**_result_to_data(result), "wire_bytes_per_step": wire_bytes}
         data |= {"table": table} if table else {}

@@ -97,9 +97,11 @@ def run(
         peers = process.join(f"{scheme.name} in {real_dir.name}", heartbeat)
 
         with freeze_imports():
+            from diamond.runtime.checkpoints import CheckpointReader
             from diamond.runtime.progress import NoProgress
             from diamond.runtime.progress_bar import open_progress
             from diamond.runtime.training.run import run_session
+            from diamond.runtime.training.saved_weights import read_weights
             from diamond.runtime.training.session import open_session
             from diamond.runtime.training.tensorboard import (
                 tensorboard as open_tensorboard,
@@ -132,6 +134,12 @@ def run(
                 policies=policies,
                 profile=profile,
             )
+        table = None
+        if passes := session.passes:  # Orbax reads only if all processes do.
+            reader = CheckpointReader(result.checkpoint.parent, peers=peers)
+            params = passes.read_params(read_weights(reader, result.steps))
+            table = passes.sums.tabulate(params)
         if peers.rank != 0:
             return
-        print_result(scheme.name, result, session.plan.wire_bytes(), output_format)
+        wire_bytes = session.plan.wire_bytes()
+        print_result(scheme.name, result, wire_bytes, output_format, table=table)

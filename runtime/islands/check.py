@@ -36,7 +36,8 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
             "move an axis with a `replicas` block to the front of the mesh"
         )
     problems = members.list_actor_problems(scheme)
-    if not members.needs_server(members.find_outer_replicas(scheme)):
+    has_server = members.needs_server(members.find_outer_replicas(scheme))
+    if not (has_server or learns_by_sums(scheme.model)):
         problems += _find_size_problems(scheme, min_members)
     if problems:
         raise SetupError("\n".join(problems))

@@ -25,6 +25,7 @@ from diamond.runtime.training.metrics import read_records
 from diamond.runtime.training.session import open_session
 from diamond.runtime.training.status import read_status
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.launching import launch, scheme_in
 from tests.helpers.passes import (
     fit_pooled,
     make_rows,
@@ -280,4 +281,15 @@ def test_spark_vectors_and_partition_folders_keep_their_digits(
         (tmp_path / "t" / f"ward={ward}").mkdir(parents=True)
         pq.write_table(own, tmp_path / "t" / f"ward={ward}" / "part-0.parquet")
     train(tmp_path, write_scheme(2, data='files = "t"').replace("age, dose", "v"))
+    assert_pooled(tmp_path / "run")
+
+
+@pytest.mark.slow
+def test_processes_that_each_read_one_site_end_together(tmp_path):
+    write_sites(tmp_path, ROWS, 2)
+    scheme = scheme_in(tmp_path, write_scheme())
+    process = launch(scheme, tmp_path / "run", "--restarts", "0")
+    out, errors = process.communicate()
+    assert process.returncode == 0, errors
+    assert "ward=b" in out
     assert_pooled(tmp_path / "run")
