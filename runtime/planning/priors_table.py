@@ -167,7 +167,12 @@ class Table:
         if isinstance(codec, NoCompression):
             return Estimate(0.0)
         family = _find_codec_family(codec)
-        rows = [r for r in self._residuals if _find_codec_family(r[0].codec) == family]
+        rows = [
+            (trial, residual)
+            for trial, residual in self._residuals
+            if _find_codec_family(trial.codec) == family
+            and _rank_tolerance(trial.rule) <= _rank_tolerance(rule)
+        ]
         if not rows:
             return None
         distance = min(_measure_distance(rule, trial.rule) for trial, _ in rows)
@@ -224,6 +229,15 @@ def _is_like(rule: Local, other: Any) -> bool:
     return isinstance(other, Local) and replace(rule, **timing) == replace(
         other, **timing
     )
+
+
+def _rank_tolerance(rule: Any) -> int:
+    """Orders rules by what they forgive a codec. A trial is no guide to a stricter one.
+
+    A sum of many steps hides errors that one gradient does not, and with
+    `unsent = keep` the rule itself carries over what a codec drops.
+    """
+    return 1 + (rule.unsent == "keep") if isinstance(rule, Local) else 0
 
 
 def _measure_distance(rule: Any, other: Any) -> int:

@@ -120,6 +120,9 @@ def test_skewed_data_raises_only_the_upper_limit():
     "clauses",
     [
         "compression = sign",
+        "compression = tile_topk(density = 3.125 %, bits = 2, decay = 0.95)",
+        "consistency = local(every = 8)\n"
+        "compression = tile_topk(density = 1.5625 %, bits = 1, feedback = false)",
         "compression = int4(feedback = false)",
         "centralization = gossip",
         "consistency = elastic",
