@@ -13,7 +13,9 @@ from diamond.runtime.sums.moments import Array, name_columns
 # Columns are collinear if their correlation matrix has an eigenvalue under this.
 COLLINEAR = 1e-11
 # Moves away from a class count as none if they are this small beside the others.
-SEPARATING = 1e-6
+SEPARATING = 1e-8
+# A curvature under this fraction of the others is lost in rounding.
+FLAT = 1e-13
 
 
 def find_references(columns: Columns, mean: Array, spread: Array) -> list[int]:
@@ -47,27 +49,32 @@ def sum_moves(logits: Array, y: Array, weights: Array) -> tuple[float, float]:
     return -gains[gains < 0].sum(), gains[gains > 0].sum()
 
 
-def check_separation(
-    columns: Columns, direction: Array, moves: Array, classes: Array
-) -> None:
-    """Raises `FitError` if a direction separates the classes.
+def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
+    """Returns a direction that moves only rows whose class is certain within rounding.
+
+    A long step can get there at once, and the later steps are then noise.
+    """
+    inflation = np.abs(np.diag(inverse) * np.diag(hessian))
+    return inverse[inflation.argmax()] if inflation.max() > 1 / FLAT else None
+
+
+def make_separation_error(
+    columns: Columns, direction: Array, classes: Array
+) -> FitError:
+    """Names the columns that matter in a direction which separates the classes.
 
     Args:
         columns: For the names.
         direction: `[features, outputs]`, for standardized columns.
-        moves: The total of `sum_moves` for it.
         classes: The weight of each class.
     """
-    away, towards = moves
-    if away >= SEPARATING * towards:
-        return
     sizes = np.linalg.norm(direction, axis=1)
     largest = np.argsort(-sizes)[: np.sum(sizes > 0.05 * sizes.max())]
     advice = "set `l2`, or leave out a column that gives the class away"
     # So few rows are easily separated, and are often a misspelled class.
     if classes.min() <= len(sizes) * classes.sum() / columns.num_rows:
         advice = f"check the rare class `{columns.classes[classes.argmin()]}`, {advice}"
-    raise FitError(
+    return FitError(
         f"the classes of `{columns.target}` are separated by "
         f"{name_columns(columns.features[i] for i in largest)} in some or all rows, so "
         f"the coefficients grow without bound: {advice}"

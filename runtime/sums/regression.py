@@ -70,7 +70,7 @@ def _build(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
         lambda _, params: bool(params["is_done"]),
         model.predict,
         model.measure,
-        max_passes=50 if model.has_classes else 8,
+        max_passes=100 if model.has_classes else 8,
         tabulate=model.tabulate,
         export=model.export,
     )
@@ -140,11 +140,11 @@ class _Regression:
         weights, step = params["weights"], params["step"]
         objective = totals[LOSS] + self.l2 / 2 * np.sum(weights[1:] ** 2)
         if self.has_classes:
-            for change, moves in zip((weights, step), totals["moves"], strict=True):
-                scaled = (params["spread"][:, None] * change)[1:]
-                degeneracy.check_separation(
-                    self.columns, scaled, moves, totals["classes"]
-                )
+            for change, (away, towards) in zip(
+                (weights, step), totals["moves"], strict=True
+            ):
+                if away < degeneracy.SEPARATING * towards:
+                    raise self._explain_separation(params, totals, change)
             rise, descent = objective - params["objective"], params["descent"]
             if rise > 1e-10 * objective:  # Go back to the minimum of a parabola.
                 keep = np.clip(descent / (2 * (rise + descent)), 0.1, 0.5)
@@ -216,6 +216,14 @@ class _Regression:
         has_stalled = 2 * length >= before  # Near the solution, only rounding does so.
         variance, bound = 1.0, self.tolerance
         if self.has_classes:
+            flat = degeneracy.find_flat_direction(hessian, inverse)
+            if has_stalled and descent < 1e-16 * objective and length > 1e-3:
+                flat = step
+            if flat is not None and not self.l2 and descent < 1e-8 * objective:
+                raise self._explain_separation(params, totals, flat)
+            # Where probabilities saturate, a full step can be astronomically long.
+            reach = 10 + np.linalg.norm(spread * weights)
+            step, descent = (x * reach / max(length, reach) for x in (step, descent))
             # Newton's method squares the error, with the factor of the last two steps.
             is_done = length**2 <= bound and length**3 <= bound * before**2
             is_done |= has_stalled and descent < 1e-16 * objective
@@ -237,6 +245,14 @@ class _Regression:
             "num_steps": params["num_steps"] + 1,
             "is_done": np.array(is_done, float),
         }
+
+    def _explain_separation(
+        self, params: Arrays, totals: Arrays, change: Array
+    ) -> FitError:
+        scaled = params["spread"][:, None] * change.reshape(params["step"].shape)
+        return degeneracy.make_separation_error(
+            self.columns, scaled[1:], totals["classes"]
+        )
 
     def _find_errors(self, params: Arrays, covariance: Array) -> Array:
         """Converts the weights' covariance to the coefficients' standard errors."""

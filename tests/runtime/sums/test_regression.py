@@ -1,7 +1,10 @@
 """`linear` and `logistic` against scikit-learn on the pooled rows."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
+from scipy.optimize import linprog
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_wine
 from sklearn.linear_model import LinearRegression, LogisticRegression, Ridge
 
@@ -177,6 +180,32 @@ def test_a_separating_column_is_named(classes, every):
     with pytest.raises(FitError, match="classes of `y` are separated by `x4` in"):
         fit(Logistic(), x, y)
     assert_agrees(fit(Logistic(1.0), x, y), judge(1.0, x, y))
+
+
+def make_wild_rows(seed: int):
+    """Returns a few rows with heavy tails, on which Newton's steps overshoot."""
+    random = np.random.default_rng(seed)
+    x = np.c_[random.lognormal(0, 2, (25, 2)), random.random(25) < 0.15]
+    logits = x @ random.normal(size=(3, 3)) + random.gumbel(size=(25, 3))
+    y = np.unique(logits.argmax(1), return_inverse=True)[1]
+    return x, y, random.lognormal(0, 2, 25)
+
+
+# With the last three, probabilities saturate before any step shows the separation.
+@pytest.mark.parametrize("seed", [*range(10), 17, 23, 40])
+def test_separation_is_found_where_a_linear_program_finds_it(seed):
+    x, y, weights = make_wild_rows(seed)
+    codes, design = np.eye(y.max() + 1), np.c_[np.ones(len(x)), x]
+    gains = np.vstack(
+        [np.kron(codes[k] - codes, row) for k, row in zip(y, design, strict=True)]
+    )
+    best = linprog(-gains.sum(0), -gains, np.zeros(len(gains)), bounds=(-1, 1))
+    with (
+        pytest.raises(FitError, match="separated")
+        if best.fun < -1e-6
+        else nullcontext()
+    ):
+        fit(Logistic(), x, y, weights)
 
 
 def test_a_misspelled_class_is_named():
