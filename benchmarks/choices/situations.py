@@ -121,9 +121,8 @@ def draw_fast_links(seed: int, count: int, machine: Machine) -> Iterator[Situati
     for _ in range(100 * count):
         name, rate = draws.choice(list(TASKS)), _draw_rate(draws, 30e6, 10e9)
         search = searches[name]
-        priced = [
-            search.pricer.price_at(x, "host", rate) for x in search.list_candidates()
-        ]
+        known = (x for x in search.list_candidates() if x.penalty is not None)
+        priced = [search.pricer.price_at(x, "host", rate) for x in known]
         if min(priced, key=lambda x: search.get_run(x).seconds).values[CODEC] == "none":
             yield _describe(search, priced, name, rate, 0.0, exchanges)
             count -= 1
