@@ -22,8 +22,7 @@ from diamond.dsl.legality.timeline import (
 )
 from diamond.dsl.vocabulary.compression import Compression
 from diamond.dsl.vocabulary.consistency import Local
-from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet
-from diamond.dsl.vocabulary.plugins import PluginModel
+from diamond.dsl.vocabulary.models import ConvNet, Mlp, Model, ResNet, Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 
 # Bounds the linear search for a fragment count to suggest.
@@ -87,7 +86,7 @@ def count_layers(model: Model) -> LayerCount:
         num_blocks = model.stages * model.blocks
         text = f"{num_blocks} blocks, the first layer and the head"
         return LayerCount("blocks", num_blocks + 2, text)
-    assert not isinstance(model, PluginModel)
+    assert isinstance(model, Transformer)
     if model.positions == "learned":
         text = f"{model.layers} blocks, embedding, positions, norm and head"
         return LayerCount("layers", model.layers + 4, text)

@@ -37,7 +37,6 @@ from diamond.dsl.vocabulary.parallelism import (
     Tensor,
     Zero,
 )
-from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import MODELS, term_name
@@ -283,7 +282,7 @@ def _find_train_mode_setting(model: Model | None) -> str | None:
 
     Returns None otherwise, and for plugin models, whose layers are not yet known.
     """
-    if model is None or isinstance(model, PluginModel):
+    if not isinstance(model, Mlp | ConvNet | ResNet | Transformer):
         return None
     if model.norm == "batchnorm":
         return "norm"

@@ -29,6 +29,7 @@ LogFn = Callable[[str], None]
 GatherResults = Callable[[Callable[[], Any]], list[Any]]
 ALL_ROWS = slice(None)
 MAX_LISTED_CLASSES = 20
+NO_TARGET = "the table has no `target`: add `target = COLUMN`"
 NO_TRAINING_ROWS = "no row is left to train on: add rows, or lower `held_out`"
 # Batch key of the optional per-example weights, whose mean over the training set is 1.
 EXAMPLE_WEIGHT = "w"

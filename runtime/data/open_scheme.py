@@ -32,6 +32,7 @@ from diamond.dsl.vocabulary.sums import Logistic, learns_by_sums
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
+    NO_TARGET,
     Dataset,
     GatherResults,
     LogFn,
@@ -104,6 +105,8 @@ def open_scheme_data(
     local_sites = list_local_sites(rank, num_processes, num_sites)
     limits = make_limits(scheme, root, policies)
     if isinstance(config, Table) and config.key is not None:
+        if config.target is None:
+            raise DataError(NO_TARGET)
         with explain_missing_library("table", "pyarrow"):
             from diamond.runtime.data.table.join import Parties, join_tables
         local_parties, num_parties = _find_parties(scheme, rank, num_processes)

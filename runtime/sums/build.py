@@ -86,7 +86,8 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
             np.allclose(after[k], x, tolerance, tolerance) for k, x in before.items()
         )
 
-    return algorithm._replace(done=algorithm.done or has_settled)
+    done: Any = algorithm.done  # `sums` leaves it None by default.
+    return algorithm._replace(done=done or has_settled)
 
 
 def make_passes(scheme: Scheme, data: Dataset) -> Passes:

@@ -25,7 +25,7 @@ def components(term: Components, columns: Columns, tolerance: float) -> Sums:
         raise ValueError(f"`rank = {rank}` exceeds the {width} input columns: lower it")
 
     def init(seed: int) -> Arrays:
-        shapes = {
+        shapes: dict[str, Any] = {
             "mean": width,
             "components": (rank, width),
             "variances": rank,

@@ -61,7 +61,8 @@ def augment(x: Array, center: Array) -> Array:
 
 def pack_gram(design: Array, weights: Array) -> Array:
     """Returns the lower triangle of the weighted sum of the rows' outer products."""
-    return np.asarray((design * weights) @ design.T)[np.tri(len(design), dtype=bool)]
+    gram = (design * weights) @ design.T
+    return np.asarray(gram[np.tri(len(design), dtype=bool)])
 
 
 def unpack_gram(triangle: Array) -> Array:

@@ -113,7 +113,8 @@ class Passes:
         Raises:
             FitError: If the sums are not finite, or the model raises it.
         """
-        before, after = self.read_params(state.params), {}
+        before = self.read_params(state.params)
+        after: Arrays = {}
         num_devices, sums = self.data.shape[0], np.zeros_like(batch["sums"])
 
         def run_pass() -> None:

@@ -94,7 +94,7 @@ class _Regression:
 
     def init(self, seed: int) -> Arrays:
         size, outputs = 1 + len(self.columns.features), self.contrasts.shape[1]
-        shapes = {
+        shapes: dict[str, Any] = {
             "center": size - 1,
             "spread": size,  # 1 for the intercept, and 0 for a column that is left out
             "weights": (size, outputs),  # of the rows of `moments.augment`

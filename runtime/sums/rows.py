@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import numpy as np
-from threadpoolctl import ThreadpoolController
+from threadpoolctl import ThreadpoolController  # type: ignore[import-untyped]
 
 from diamond.runtime.data import Batch, DataError, Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
@@ -93,7 +93,7 @@ def make_rows(batch: Batch, num_classes: int | None, weight_unit: float = 1.0) -
     return Rows(
         x if x.ndim == 2 else x.reshape(count, math.prod(x.shape[1:])),
         np.asarray(y.reshape(count), np.int32 if num_classes else np.float64),
-        np.ones(count) if weights is None else weight_unit * np.float64(weights),
+        np.ones(count) if weights is None else weight_unit * weights.astype(float),
     )
 
 

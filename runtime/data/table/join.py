@@ -192,7 +192,7 @@ def join_tables(
     column_names, key_hashes = zip(*disclosed, strict=True)
     owners = _find_owners(config, column_names)
     common = set(key_hashes[0]).intersection(*key_hashes[1:])
-    target_owner = owners[config.target]
+    target_owner = owners[str(config.target)]
     order = [key_hash for key_hash in key_hashes[target_owner] if key_hash in common]
     if not order:
         raise DataError(

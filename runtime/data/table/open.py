@@ -24,6 +24,7 @@ from diamond.dsl.vocabulary.sums import Factors, learns_by_sums
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
+    NO_TARGET,
     Dataset,
     LogFn,
     concat_batches,
@@ -256,7 +257,7 @@ def scan_table(
     """
     is_exact, has_codes = learns_by_sums(model), isinstance(model, Factors)
     if not (config.target or is_exact):
-        raise DataError("the table has no `target`: add `target = COLUMN`")
+        raise DataError(NO_TARGET)
     blocks, reading = open_table(config, root, loss, log)
     blocks = make_exact(blocks) if is_exact else blocks
     # A table of ratings has other columns, such as times, which `factors` cannot use.

@@ -125,7 +125,7 @@ class RoundMember:
         sends_replica = self._instruction.sends_replica and self._axis.is_loose
         frozen = self._island.program.executables.frozen
         replica = export_replica(self._state, frozen) if sends_replica else []
-        header = {"kind": "done", "losses": losses}
+        header: dict[str, object] = {"kind": "done", "losses": losses}
         if self._passes:
             header[CONVERGED] = self._passes.is_done(self._state)
         self._link.send(Message(header, replica))

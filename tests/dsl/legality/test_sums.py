@@ -89,3 +89,11 @@ def test_commands_about_gradients_say_so(tmp_path, capsys, command):
     (tmp_path / "a.diamond").write_text(SCHEME)
     assert run_guarded(diamondc, [command, str(tmp_path / "a.diamond")]) == 1
     assert "`logistic` learns by sums" in capsys.readouterr().err
+
+
+def test_no_student_learns_by_sums():
+    text = """
+        model mlp { }; data digits { }; mesh { seat = 2 }
+        parallelism { ensemble over seat }; distill { model = logistic }
+    """
+    assert [code for code, _ in find_errors(text)] == ["D178"]
