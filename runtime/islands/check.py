@@ -45,8 +45,9 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
 
 def find_group_problem(scheme: Scheme, size: int) -> str | None:
     """Returns why `size` members cannot form a group, or None if they can."""
-    if learns_by_sums(scheme.model) and size < scheme.mesh[0].size:
-        return "learning by sums needs the rows of all"
+    if learns_by_sums(scheme.model):
+        is_complete = size == scheme.mesh[0].size
+        return None if is_complete else "learning by sums needs the rows of all"
     return find_size_problem(members.resize_members(scheme, size), size)
 
 

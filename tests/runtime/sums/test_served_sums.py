@@ -38,7 +38,7 @@ def assert_all_have(study, coefficients):
 
 
 @pytest.mark.parametrize(
-    "sites", [2, *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 8))]
+    "sites", [3, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 4, 8))]
 )
 def test_sites_get_the_pooled_model_and_send_only_sums(tmp_path, monkeypatch, sites):
     study, sent = make_study(tmp_path, monkeypatch, sites), []
