@@ -118,7 +118,7 @@ class Consortium:
         )
         # Orbax numbers its operations per process, and mixes up those of two threads.
         lock = threading.RLock()
-        for name in ("save", "restore"):
+        for name in ("save", "restore", "update_scheme"):
             method = getattr(model_store.ModelStore, name)
             monkeypatch.setattr(model_store.ModelStore, name, _locked(method, lock))
 
