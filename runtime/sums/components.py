@@ -14,7 +14,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import Components
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
+from diamond.runtime.sums.contract import Arrays, Columns, FitError, Rows, Sums
 
 
 def components(term: Components, columns: Columns, tolerance: float) -> Sums:
@@ -69,7 +69,8 @@ def components(term: Components, columns: Columns, tolerance: float) -> Sums:
 
     def measure(params: Any, batch: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         restored = predict(params, batch["x"]) @ params["components"]
-        return {LOSS: jnp.sum((batch["x"] - params["mean"] - restored) ** 2, 1)}
+        offsets = batch["x"] - params["mean"] - restored
+        return moments.weigh_loss(jnp.sum(offsets**2, 1), batch)
 
     def export(params: Arrays) -> Arrays:
         shift, scale = moments.get_units(columns)

@@ -91,7 +91,8 @@ def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
         )
 
     def measure(params: Any, batch: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
-        return {LOSS: (predict(params, batch["x"]) - batch["y"]) ** 2}
+        errors = predict(params, batch["x"]) - batch["y"]
+        return moments.weigh_loss(errors**2, batch)
 
     return Sums(
         init,

@@ -105,7 +105,8 @@ def kmeans(term: KMeans, columns: Columns, tolerance: float) -> Sums:
 
     def measure(params: Any, batch: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         nearest = jnp.asarray(params["centers"])[predict(params, batch["x"])]
-        return {LOSS: jnp.sum((batch["x"] - params["mean"] - nearest) ** 2, 1)}
+        offsets = batch["x"] - params["mean"] - nearest
+        return moments.weigh_loss(jnp.sum(offsets**2, 1), batch)
 
     def export(params: Arrays) -> Arrays:
         shift, scale = moments.get_units(columns)

@@ -5,14 +5,15 @@ summed about a center, which starts at zero. If that turns out to be too far fro
 mean, the model moves it there and repeats the pass.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.runtime.sums.contract import Columns
+from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
+from diamond.runtime.sums.contract import LOSS, Columns
 
 Array = NDArray[Any]
 # The share of a second moment that must be variance: at most three digits are lost.
@@ -88,6 +89,11 @@ def get_units(columns: Columns) -> tuple[Array, Array]:
     """Returns `shift` and `scale`, such that a column holds `shift + scale * x`."""
     ones = np.ones(len(columns.features))
     return np.array(columns.shifts or 0 * ones), np.array(columns.scales or ones)
+
+
+def weigh_loss(losses: Any, batch: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the held-out loss as a metric, weighted like that of training."""
+    return {LOSS: losses * batch.get(EXAMPLE_WEIGHT, 1)}
 
 
 def name_columns(names: Iterable[str]) -> str:

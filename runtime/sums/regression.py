@@ -177,7 +177,8 @@ class _Regression:
                 raise FitError(
                     f"class `{self.columns.classes[shares.argmin()]}` of "
                     f"`{self.columns.target}` has no training row with a weight: "
-                    "delete its rows, or hold out fewer"
+                    "delete its rows, hold out fewer, or number the classes of arrays "
+                    "from 0 without gaps"
                 )
             weights[0], weights[1:][used] = _discriminate(
                 scatter / total, cross / total, ridge / total, shares, self.contrasts
@@ -280,9 +281,9 @@ class _Regression:
     ) -> dict[str, jax.Array]:
         outputs, y = self.predict(params, batch["x"]), batch["y"]
         if not self.has_classes:
-            return {LOSS: (outputs - y) ** 2}
+            return moments.weigh_loss((outputs - y) ** 2, batch)
         losses = -jnp.take_along_axis(jax.nn.log_softmax(outputs), y[:, None], 1)[:, 0]
-        return {LOSS: losses, "accuracy": outputs.argmax(1) == y}
+        return moments.weigh_loss(losses, batch) | {"accuracy": outputs.argmax(1) == y}
 
     def export(self, params: Arrays) -> Arrays:
         weights = self._map_to_units(params) @ params["weights"] @ self.reported.T

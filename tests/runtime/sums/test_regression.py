@@ -9,7 +9,7 @@ from sklearn.datasets import load_breast_cancer, load_diabetes, load_wine
 from sklearn.linear_model import LinearRegression, LogisticRegression, Ridge
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic
-from diamond.runtime.sums.contract import FitError
+from diamond.runtime.sums.contract import FitError, Rows
 from tests.helpers.sums import fit
 
 SITES = pytest.mark.parametrize("sites", [1, 2, 4, 8])
@@ -221,6 +221,16 @@ def test_an_outlier_is_not_taken_for_separation():
     outlier = np.sign(plain) * [1e6, 0, 0, 0]
     ours = fit(Logistic(), np.r_[x, outlier], np.r_[y, 1])
     np.testing.assert_allclose(ours.arrays["coefficients"], plain, atol=1e-8)
+
+
+@pytest.mark.parametrize("term", [Linear(), Logistic()])
+def test_the_held_out_loss_is_the_weighted_loss_of_training(term):
+    x, y, weights = make_rows()
+    y = y * 1.0 if term == Linear() else y
+    model, params, _ = fit(term, x, y, weights)
+    losses = model.measure(params, {"x": x, "y": y, "w": weights})["loss"]
+    expected = model.statistics(params, Rows(x, y, weights))["loss"]
+    assert float(losses.sum()) == pytest.approx(expected, 1e-5)
 
 
 def test_a_class_without_weight_is_named():
