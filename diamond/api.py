@@ -34,6 +34,7 @@ from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.devices import borrow_fp64
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.files import to_local_path
 from diamond.runtime.processes import ALONE, Peers
@@ -295,20 +296,22 @@ def run(
         reporter = open_progress(sys.stderr)
     else:
         reporter = NoProgress()
-    session = open_session(
-        scheme,
-        root,
-        engine=engine,
-        peers=peers,
-        user_parts=UserParts(model, loss, optimizer, metrics, forward),
-        user_data=data,
-        note=reporter.note,
-        run_dir=out,
-    )
     try:
-        return run_session(
-            session, out, reporter, may_change=change, log=log, profile=profile
-        )
+        # The user has not asked for fp64, which would change later models too.
+        with borrow_fp64(learns_by_sums(scheme.model)):
+            session = open_session(
+                scheme,
+                root,
+                engine=engine,
+                peers=peers,
+                user_parts=UserParts(model, loss, optimizer, metrics, forward),
+                user_data=data,
+                note=reporter.note,
+                run_dir=out,
+            )
+            return run_session(
+                session, out, reporter, may_change=change, log=log, profile=profile
+            )
     except RunInterruptedError as interruption:
         # By shell convention, the exit code for a signal is 128 plus its number.
         if interruption.exit_code == 128 + signal.SIGINT:

@@ -6,10 +6,12 @@ once, when the backend is initialized. JAX is imported lazily because the superv
 process uses this module and must stay lightweight.
 """
 
+import contextlib
 import ctypes
 import os
 import re
 import sys
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from diamond.runtime.failures import PeerLostError, SetupError
@@ -39,6 +41,21 @@ def restrict_gpus(ids: str) -> None:
 
     for backend in ("cuda", "rocm"):
         jax.config.update(f"jax_{backend}_visible_devices", ids)
+
+
+@contextlib.contextmanager
+def borrow_fp64(is_needed: bool) -> Iterator[None]:
+    """Turns on 64-bit mode within a block, in all threads, unlike `jax.enable_x64`."""
+    import jax
+
+    if not is_needed or jax.config.read("jax_enable_x64"):
+        yield
+        return
+    jax.config.update("jax_enable_x64", True)
+    try:
+        yield
+    finally:
+        jax.config.update("jax_enable_x64", False)
 
 
 def prepare_devices(

@@ -111,7 +111,9 @@ def gradiveq(
 
     def sample_columns(leaf_index: int, leaf: jax.Array) -> jax.Array:
         """Returns a leaf's initial basis: orthonormal noise, `[slice, keep]`."""
-        return gram_schmidt(sample_matrix(seed, leaf_index, (slice, keep), leaf.dtype))
+        noise = sample_matrix(seed, leaf_index, (slice, keep), leaf.dtype)
+        basis: jax.Array = gram_schmidt(noise)
+        return basis
 
     def init(values: Leaves) -> GradiveqState:
         bases = jax.tree.map(
