@@ -18,7 +18,7 @@ from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.data import Arrays, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.phases import Epochs
-from diamond.dsl.vocabulary.policy import Policy
+from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.roles import find_inter_site_axis, replicas_agree_after
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import KMeans, learns_by_sums
@@ -95,16 +95,17 @@ def _check_passes(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
         and NoCompression not in codecs
         and "sends its sums without compression",
         "rows": isinstance(scheme.model, KMeans)
-        and (policy.rows or 1) > 1
+        and (policy.rows or DEFAULT_ROWS) > 1
         and "sends the sum of each cluster, which may have one row at a site",
     }
     for setting, conflict in conflicts.items():
         if conflict:
+            way_out = "with `rows = 1`" if setting == "rows" else f"without `{setting}`"
             yield _report_violation(
                 f"`{term_name(scheme.model)}` {conflict}, which the policy's "
                 f"`{setting}` does not allow",
                 ("model",),
-                f"another model, or a policy without `{setting}`",
+                f"another model, or a policy {way_out}",
                 setting,
             )
 

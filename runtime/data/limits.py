@@ -45,11 +45,8 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
-from diamond.runtime.data.sampling import (
-    Integers,
-    count_sampled_rows,
-    make_fast_permutation,
-)
+from diamond.runtime.data.rare_values import find_usual_values, iter_departures
+from diamond.runtime.data.sampling import Integers, make_fast_permutation
 from diamond.runtime.data.site_summaries import shares_class_counts
 from diamond.runtime.data.sites import read_classes
 from diamond.runtime.data.table.wildcards import select_columns
@@ -185,11 +182,10 @@ class DataLimits:
     ) -> None:
         """Adds some of a site's `num_train` training rows, and some held-out ones."""
         tally.add(TRAINING, train)
-        fewest = count_sampled_rows(num_train)
         required = max(policy.examples for policy in self.policies)
-        if learns_by_sums(self.scheme.model) and fewest < required:
+        if learns_by_sums(self.scheme.model) and num_train < required:
             raise DataError(
-                f"a pass may have {fewest:,} of the site's rows, but the policy's "
+                f"a pass has the site's {num_train:,} rows, but the policy's "
                 f"`examples` requires {required:,}: {ADVICE[TRAINING]}"
             )
         if len(held_out):
@@ -202,10 +198,28 @@ class DataLimits:
     def check_examples(self, data: Dataset, read_row: ReadRow | None = None) -> None:
         """Refuses a site in memory that trains on, or holds out, too few rows."""
         assert isinstance(data, ArrayDataset)
-        tally = RowTally(self.min_rows, read_row or _make_row_reader(data))
+        read_row = read_row or _make_row_reader(data)
+        tally = RowTally(self.min_rows, read_row)
         self.add_examples(tally, data.train_rows, data.held_out_rows, data.num_examples)
         for name in tally.list_small():
             raise self.refuse_rows(name, ADVICE[name])
+        if learns_by_sums(self.scheme.model):
+            self._check_departures(data, RowTally(self.min_rows, read_row))
+
+    def refuse_departures(self, subject: str) -> DataError:
+        """Returns the error for a column that nearly all rows have one value in."""
+        return self.refuse_rows(
+            f"{subject} has one value in nearly all rows, so sums would single out",
+            "do not use the column",
+        )
+
+    def _check_departures(self, data: ArrayDataset, tally: RowTally) -> None:
+        rows = data.train_rows
+        x = np.asarray(data.arrays["x"][rows]).reshape(len(rows), -1)
+        for column, departs in iter_departures(x, find_usual_values(x, self.min_rows)):
+            tally.add(column, rows[departs])
+        for column in tally.list_small():
+            raise self.refuse_departures(f"feature {column}")
 
     def check_classes(self, data: Dataset) -> None:
         """Refuses rare classes among those whose name, count or index would leave."""

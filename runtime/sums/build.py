@@ -90,12 +90,12 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
     return algorithm._replace(done=done or has_settled)
 
 
-def make_passes(scheme: Scheme, data: Dataset) -> Passes:
+def make_passes(scheme: Scheme, data: Dataset, *, has_policy: bool) -> Passes:
     """Binds a scheme's model to its opened data."""
     columns = describe_columns(scheme, data)
     if isinstance(scheme.model, Logistic) and not columns.classes:
         raise ValueError("`logistic` needs targets that are the indices of classes")
     num_devices = math.prod(axis.size for axis in scheme.mesh)
-    return Passes(
-        make_sums(scheme, columns), columns, data, num_devices, scheme.train.seed
-    )
+    model, seed = make_sums(scheme, columns), scheme.train.seed
+    # A policy has counted all rows, and a sample may have only one of a rare value.
+    return Passes(model, columns, data, num_devices, seed, may_sample=not has_policy)

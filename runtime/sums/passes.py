@@ -60,6 +60,7 @@ class Passes:
         data: The opened data. Devices without a site of their own share it.
         num_devices: The size of the mesh.
         seed: For the initial parameters.
+        may_sample: Whether a rough pass may leave out rows.
 
     Attributes:
         shapes: The shape of each statistic.
@@ -72,8 +73,16 @@ class Passes:
     """
 
     def __init__(
-        self, sums: Sums, columns: Columns, data: Dataset, num_devices: int, seed: int
+        self,
+        sums: Sums,
+        columns: Columns,
+        data: Dataset,
+        num_devices: int,
+        seed: int,
+        *,
+        may_sample: bool,
     ) -> None:
+        self._may_sample = may_sample
         self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
         self._start = _to_arrays(sums.init(seed), "`init`")
         width = len(columns.features)
@@ -165,7 +174,8 @@ class Passes:
         site, part = divmod(shard, num_parts)
         data = self.data.datasets[site]
         blocks = list_blocks(data, self._chunk_rows, part, num_parts)
-        return add_up(summarize, data, blocks, self.sums.is_rough(params))
+        is_rough = self._may_sample and self.sums.is_rough(params)
+        return add_up(summarize, data, blocks, is_rough)
 
     def _split(self, vector: Any) -> Iterator[tuple[str, Any]]:
         for name, shape in self.shapes.items():

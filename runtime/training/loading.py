@@ -90,7 +90,11 @@ def _check_enforceable(
 
 
 def open_passes(
-    scheme: Scheme, data: Dataset, user_parts: UserParts, note: LogFn
+    scheme: Scheme,
+    data: Dataset,
+    user_parts: UserParts,
+    note: LogFn,
+    policies: Sequence[Policy],
 ) -> tuple[Scheme, Passes]:
     """Builds a model that learns by sums, and shortens the run to what it may need."""
     if user_parts != NO_USER_PARTS:
@@ -98,7 +102,7 @@ def open_passes(
             f"`{term_name(scheme.model)}` learns by sums, and takes no model, loss, "
             "optimizer or metrics from Python: omit them"
         )
-    passes = make_passes(scheme, data)
+    passes = make_passes(scheme, data, has_policy=bool(policies or scheme.policy))
     if passes.sums.measure is None and count_held_out(data):
         note("warning: the model has no `measure`, so `held_out` rows go unused")
     steps = min(scheme.train.steps, passes.sums.max_passes or scheme.train.steps)

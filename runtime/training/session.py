@@ -349,7 +349,7 @@ def open_session(
         user_parts = user_parts.with_plugins(scheme)
         inputs, passes = dict(data.fingerprint.preprocessing), None
         if has_passes:
-            scheme, passes = open_passes(scheme, data, user_parts, note)
+            scheme, passes = open_passes(scheme, data, user_parts, note, policies)
             data, task = passes.data, passes.task
             inputs[COLUMNS] = passes.columns._asdict()
         else:

@@ -1,6 +1,6 @@
 """Enforces a policy on a table, before its statistics and names leave the site."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally
+from diamond.runtime.data.rare_values import find_usual_values, iter_departures
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import list_columns, read_strings
 from diamond.runtime.data.table.layout import list_roles
@@ -41,6 +42,8 @@ def scan_within_limits(
         _check_header(table, used)
     if limits.min_rows > 1 or learns_by_sums(limits.scheme.model):
         _check_rows(table, limits)
+    if limits.min_rows > 1 and learns_by_sums(limits.scheme.model):
+        _check_departures(table, limits)
     return table
 
 
@@ -102,6 +105,42 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
             "site, each behind",
             "merge rare values, or do not use the column",
         )
+
+
+def _check_departures(table: ScannedTable, limits: DataLimits) -> None:
+    """Refuses a column in which few rows have another number, or lack a category."""
+    layout, tally = table.layout, RowTally(limits.min_rows, table.make_row_reader())
+    head = np.empty((0, layout.numeric_width))
+    for block, is_used, _ in _iter_used_rows(table):
+        head = np.concatenate([head, layout.read_numbers(block)[is_used]])
+        if len(head) >= 2 * limits.min_rows:
+            break
+    usual = find_usual_values(head, limits.min_rows)
+    for block, is_used, rows in _iter_used_rows(table):
+        x = layout.read_numbers(block)[is_used]
+        for feature, departs in iter_departures(x, usual):
+            tally.add(feature, rows[departs])
+        for name in layout.categories:
+            is_missing = read_strings(block.read_column(name)).is_null().to_numpy()
+            if (lacking := rows[is_missing[is_used]]).size:
+                tally.add(name, lacking)
+    for cell in tally.list_small():
+        where = f"`{table.config.files}`"
+        if isinstance(cell, int):
+            raise limits.refuse_departures(f"{where}: `{layout.find_column(cell)}`")
+        subject = f"{where}: sums would single out the rows without `{cell}`, which are"
+        raise limits.refuse_rows(subject, "fill in the column, or delete those rows")
+
+
+def _iter_used_rows(table: ScannedTable) -> Iterator[tuple[RowBlock, Any, Integers]]:
+    """Yields each block, a mask of the rows that sums count, and their indices."""
+    config, start = table.config, 0
+    for index, block in enumerate(table.blocks):
+        is_used = ~make_held_out_mask(index, block, config, table.split)
+        if config.weight:
+            is_used &= read_weights(block, config.weight) > 0
+        yield block, is_used, start + np.flatnonzero(is_used)
+        start += block.num_rows
 
 
 def _group_rows(block: RowBlock, name: str) -> list[tuple[str, Integers]]:

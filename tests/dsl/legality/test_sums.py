@@ -69,8 +69,8 @@ def test_blocks_that_do_not_fit_are_refused(old, new, code):
 
 def test_clusters_cannot_promise_a_policy_its_rows():
     text = SCHEME.replace("logistic", "kmeans").replace("; target = y", "")
-    assert load_text(text + "policy { }")[1] == ()
-    assert find_errors(text + "policy { rows = 5 }")[0][0] == "D147"
+    assert load_text(text + "policy { rows = 1 }")[1] == ()
+    assert find_errors(text + "policy { }")[0][0] == "D147"
 
 
 def test_a_network_has_no_tolerance():

@@ -1,7 +1,9 @@
 """Learning by sums gives the pooled rows' model, however they are split and read."""
 
+import json
 import signal
 
+import jax
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -27,6 +29,7 @@ from diamond.runtime.training.status import read_status
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.launching import launch, scheme_in
 from tests.helpers.passes import (
+    FILES,
     fit_pooled,
     make_rows,
     read_coefficients,
@@ -122,6 +125,15 @@ def test_a_sample_only_supplies_the_start(tmp_path, streamed, monkeypatch, misle
     np.testing.assert_allclose(read_coefficients(tmp_path / "run"), expected, 0, 1e-8)
     assert result.steps > plain.steps
     assert sum(counts) < (plain.steps + 2) * len(rows)
+    if misleads == "no":
+        # Only a start from nothing has the loss of a coin.
+        lines = (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()
+        losses = [json.loads(line).get("loss") for line in lines]
+        assert losses.count(pytest.approx(np.log(2))) == 1
+        counts.clear()
+        text = text.replace("site = 1", "site = 2").replace("{site}", "0")
+        text = text.replace("; partition = files", "") + "policy { }"
+        assert train(tmp_path, text, "guarded").steps * len(rows) == sum(counts)
 
 
 def test_a_change_in_the_middle_of_a_file_is_noticed_on_resuming(tmp_path, streamed):
@@ -208,7 +220,7 @@ def test_a_site_without_rows_is_named(tmp_path, count, held_out, error):
         ("bytes = 1 kB", InvalidSchemeError, "would leave this site in"),
         ("daily = 700 B", RunError, "allows 700 B a day"),
         ("columns = [age, dose, ward, sick]", DataError, "the scheme uses `w`"),
-        ("examples = 361", DataError, "site 0: a pass may have 360 of the"),
+        ("examples = 361", DataError, "site 0: a pass has the site's 360 rows"),
         ("rows = 130", DataError, "site 0: .*fewer than 130 distinct rows"),
     ],
 )
@@ -218,9 +230,53 @@ def test_policies_apply(tmp_path, policy, cls, error):
         train(tmp_path, write_scheme(more=f"policy {{ {policy} }}"))
 
 
+@pytest.mark.parametrize(
+    ("name", "usual", "odd", "error"),
+    [
+        ("dose", 0.0, 1.0, "`dose` has one value in nearly all rows"),
+        ("dose", 2.5, 0.0, "`dose` has one value in nearly all rows"),
+        ("ward", "a", None, "the rows without `ward`, which are fewer than 5"),
+    ],
+)
+def test_no_column_singles_out_a_few_rows(tmp_path, name, usual, odd, error):
+    text = write_scheme(data=f"{FILES}; missing = mean", more="policy { }")
+
+    def train_with(num_odd):
+        values = pa.array([odd] * num_odd + [usual] * (len(ROWS) - num_odd))
+        rows = ROWS.set_column(ROWS.column_names.index(name), name, values)
+        write_sites(tmp_path, rows, 2, row_group_size=3)
+        return train(tmp_path, text)
+
+    with pytest.raises(DataError, match=f"site 0: .*{error}"):
+        train_with(4)
+    assert train_with(5).steps > 1
+
+
+def test_no_feature_of_an_array_singles_out_a_row(tmp_path):
+    x = np.random.default_rng(0).normal(size=(40, 2))
+    x[1:, 1] = 0
+    for site in range(2):
+        np.savez(tmp_path / f"site{site}.npz", x=x, y=x[:, 0])
+    text = """
+        model linear { }; mesh { site = 2 }; replicas over site { }; policy { }
+        data arrays { file = "site{site}.npz"; partition = files; held_out = 0 }
+    """
+    with pytest.raises(DataError, match="feature 1 has one value in nearly all"):
+        train(tmp_path, text)
+
+
 def test_a_policy_counts_a_pass_as_all_rows(tmp_path):
     write_sites(tmp_path, ROWS, 2)
     train(tmp_path, write_scheme(more="policy { examples = 360; rows = 20 }"))
+    assert_pooled(tmp_path / "run")
+
+
+def test_a_run_leaves_the_precision_of_the_process_as_it_was(tmp_path):
+    write_sites(tmp_path, ROWS, 2)
+    jax.config.update("jax_enable_x64", False)
+    result = diamond.run(load_text(write_scheme())[0], tmp_path / "run", tmp_path)
+    assert result.load_model()(np.zeros((1, 5))).shape == (1, 2)
+    assert not jax.config.read("jax_enable_x64")
     assert_pooled(tmp_path / "run")
 
 
