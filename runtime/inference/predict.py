@@ -121,6 +121,8 @@ def predict_examples(
     columns = {"files": np.array(examples.files)} if examples.files else {}
     columns |= {name: np.array(texts, str) for name, texts in examples.ids.items()}
     class_names = np.array(examples.classes)
+    if is_sums and class_names.dtype.kind == "f":
+        class_names = class_names.astype(np.int64)  # Only whole numbers are classes.
     if is_raw or not isinstance(loss, CrossEntropy | BinaryCrossEntropy):
         return columns | {"predictions": outputs}
     if isinstance(loss, BinaryCrossEntropy):

@@ -64,6 +64,7 @@ def describe_statistics(
     elif data.num_classes is not None and not classes:
         lines.append("the number of classes")
     if classes:
+        classes = [x if isinstance(x, str) else f"{x:.17g}" for x in classes]
         lines.append(f"{subject}{_list_names(classes, 'class name')}")
     if shares_class_counts(scheme):
         lines.append("the number of training examples in each class")

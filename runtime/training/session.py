@@ -170,7 +170,9 @@ class Session:
         if axis is not None and isinstance(data, SiteDataset) and self._has_sites:
             sections.append(describe_sites(data.counts, axis.name, data.absent_sites))
         if lines := self.list_disclosures():
-            title = "what leaves a site besides its exchanges"
+            title = (
+                "what leaves a site besides its exchanges (`join` prints its own list)"
+            )
             sections.append("\n  ".join([title, *lines]))
         return "\n\n".join(sections)
 

@@ -86,6 +86,12 @@ def test_logistic(tmp_path, capsys, sites):
     np.testing.assert_allclose(exported, expected, **CLOSE)
 
 
+def test_classes_that_are_numbers_stay_whole(tmp_path):
+    train(tmp_path, "logistic { }", "target = sick", sick=1 + (SICK == "yes"))
+    predicted = diamond.predict(tmp_path / "run", tmp_path / "rows.parquet")
+    assert set(map(str, predicted["classes"])) == {"1", "2"}
+
+
 def test_linear(tmp_path):
     train(tmp_path, "linear { }", "target = cost; weight = w", cost=COST, w=WARDS + 0.1)
     expected = LinearRegression().fit(X, COST, WARDS + 0.1).predict(X)
