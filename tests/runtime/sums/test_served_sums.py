@@ -2,6 +2,7 @@
 
 import pytest
 
+import diamond
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation import join
@@ -11,6 +12,7 @@ from tests.helpers.passes import (
     fit_pooled,
     make_rows,
     read_coefficients,
+    train,
     write_scheme,
     write_sites,
 )
@@ -51,6 +53,24 @@ def test_sites_get_the_pooled_model_and_send_only_sums(tmp_path, monkeypatch, si
     with_arrays = [m for m in sent if m.arrays and m.kind != "model"]
     assert len(with_arrays) == sites * result.steps < sites * 10
     assert all("in each pass until the model is done" in x for x in study.shown)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "model", ["linear { }", "kmeans { clusters = 3 }", "components { rank = 2 }"]
+)
+def test_other_models_end_as_on_the_pooled_rows(tmp_path, monkeypatch, model):
+    study = make_study(tmp_path, monkeypatch, 2)
+    study.text = study.text.replace("logistic { l2 = 2.0 }", model)
+    if "linear" not in model:
+        study.text = study.text.replace("target = sick; ", "")
+    study.train(Policy(rows=1))
+    write_sites(tmp_path, ROWS, 1)
+    train(tmp_path, study.text.replace("site = 2", "site = 1"), "pooled")
+    pooled = diamond.tabulate(tmp_path / "pooled")
+    assert len(pooled) > 2
+    for ours, theirs in zip(diamond.tabulate(study.run_dir), pooled, strict=True):
+        assert ours == pytest.approx(theirs, abs=1e-9)
 
 
 @pytest.mark.slow
