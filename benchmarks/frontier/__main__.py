@@ -2,15 +2,17 @@
 
     python -m benchmarks.frontier tune [CONTENDER ...]    # steps to the loss
     python -m benchmarks.frontier paces [CONTENDER ...]   # step times; needs root
+    python -m benchmarks.frontier retime [CONTENDER ...]  # the winners, in turns
     python -m benchmarks.frontier repeat [CONTENDER ...]  # the winners' other seeds
     python -m benchmarks.frontier clock [CONTENDER ...]   # start to target; needs root
     python -m benchmarks.frontier report                  # the tables and the picture
 
 Results are kept in `docs/frontier.jsonl`, and what is there is not measured again:
-delete its lines to measure anew. `paces` and `clock` need a quiet machine.
+delete its lines to measure anew. The stages that time need a quiet machine.
 """
 
 import argparse
+import itertools
 import math
 import os
 import queue
@@ -34,6 +36,7 @@ from benchmarks.frontier.results import Results
 
 Entries = Sequence[tuple[Contender, int]]
 BY_RATE = {rate or "unlimited": rate for rate in RATES}
+TIMINGS = 3
 
 
 def main() -> None:
@@ -50,6 +53,8 @@ def main() -> None:
             _train(entries, tuning.iter_tuning, results)
         case "paces":
             _time_steps(entries, rates, results)
+        case "retime":
+            _time_winners(entries, rates, results)
         case "repeat":
             _train(entries, tuning.iter_repeats, results)
         case "clock":
@@ -90,11 +95,29 @@ def _time_steps(
         for setting in contender.settings[batch]:
             trial = make_first_trial(contender, batch)._replace(setting=setting)
             missing = [r for r in rates if not results.get_pace(*trial[:3], r)]
-            if not missing:
-                continue
-            for pace in measure_paces(trial.overrides, contender.method, missing):
-                results.put_pace(trial, *pace)
-                _show(trial, pace)
+            _time_trial(trial, missing, results)
+
+
+def _time_winners(
+    entries: Entries, rates: Sequence[str | None], results: Results
+) -> None:
+    """Times the winners again, one contender after the other, since the cores drift."""
+    for count, entry in itertools.product(range(2, TIMINGS + 1), entries):
+        for trial, _ in tuning.list_tuned(*entry, results):
+            missing = [
+                rate
+                for rate in rates
+                if tuning.find_winner(*entry, rate, results) == trial
+                and len(results.list_paces(*trial[:3], rate)) < count
+            ]
+            _time_trial(trial, missing, results)
+
+
+def _time_trial(trial: Trial, rates: Sequence[str | None], results: Results) -> None:
+    method = trial.contender.method
+    for pace in measure_paces(trial.overrides, method, rates) if rates else ():
+        results.put_pace(trial, *pace)
+        _show(trial, pace)
 
 
 def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) -> None:
@@ -121,7 +144,8 @@ def _parse_arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("what", choices=("tune", "paces", "repeat", "clock", "report"))
+    stages = "tune", "paces", "retime", "repeat", "clock", "report"
+    parser.add_argument("what", choices=stages)
     parser.add_argument("contenders", nargs="*", choices=[*BY_NAME, []], metavar="NAME")
     parser.add_argument(
         "--batch",

@@ -155,12 +155,12 @@ def _list_factors(results: Results) -> Iterator[list[object]]:
         for trial, _ in list_tuned(contender, batch, results):
             steps = collect_steps(trial, results)
             counts = ", ".join(f"{count:,.0f}" for count in steps.by_seed)
-            paces = [results.get_pace(*trial[:3], rate) for rate in RATES]
+            pace = results.get_pace(*trial[:3], RATES[-1])
             yield [
                 *(batch, contender.title, trial.setting.name, f"{trial.lr:g}"),
                 f"> {counts}" if steps.is_bound else counts,
-                f"{paces[-1][1] / 1e3:,.1f}" if paces[-1] else "",
-                *(f"{pace[0]:.3g}" if pace else "" for pace in paces),
+                f"{pace[1] / 1e3:,.1f}" if pace else "",
+                *(_format_paces(results.list_paces(*trial[:3], r)) for r in RATES),
             ]
 
 
@@ -175,6 +175,10 @@ def _list_clocks(results: Results) -> Iterator[list[object]]:
                 if run and pace:
                     computed = math.ceil(outcome.steps) * pace[0]
                     yield [batch, contender.title, name, f"{computed:.1f}", *run]
+
+
+def _format_paces(paces: Sequence[Sequence[float]]) -> str:
+    return ", ".join(f"{seconds:.3g}" for seconds, _ in paces)
 
 
 def _format_count(value: float, is_bound: bool) -> str:

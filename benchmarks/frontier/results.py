@@ -1,6 +1,8 @@
 """What was measured, as JSON lines, so that the contest can go on after a stop."""
 
+import itertools
 import math
+import statistics
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -50,16 +52,28 @@ class Results:
     def get_pace(
         self, contender: Contender, batch: int, setting: Setting, rate: str | None
     ) -> tuple[float, float] | None:
-        """Returns the seconds and the bytes of a step, or None if not measured."""
-        pace = self._journal.get(("pace", contender.name, batch, setting.name, rate))
-        return None if pace is None else (pace[0], pace[1])
+        """Returns the median seconds and bytes of a step, or None if not measured."""
+        paces = self.list_paces(contender, batch, setting, rate)
+        if not paces:
+            return None
+        seconds, sent = map(statistics.median, zip(*paces, strict=True))
+        return seconds, sent
+
+    def list_paces(
+        self, contender: Contender, batch: int, setting: Setting, rate: str | None
+    ) -> list[list[float]]:
+        """Returns the seconds and the bytes of a step, for each time it was timed."""
+        key = "pace", contender.name, batch, setting.name, rate
+        found = (self._journal.get(_number(key, n)) for n in itertools.count())
+        return list(itertools.takewhile(bool, found))
 
     def put_pace(
         self, trial: Trial, rate: str | None, seconds: float, sent: float
     ) -> None:
-        """Keeps what a step takes, which holds for every rate of learning and seed."""
+        """Adds what a step takes, which holds for every rate of learning and seed."""
         key = "pace", trial.contender.name, trial.batch, trial.setting.name, rate
-        self._journal.put(key, (round(seconds, 4), round(sent)))
+        count = len(self.list_paces(*trial[:3], rate))
+        self._journal.put(_number(key, count), (round(seconds, 4), round(sent)))
 
     def get_clock(self, trial: Trial, rate: str | None) -> tuple[float, float] | None:
         """Returns the seconds and the last loss of a run by the clock, or None."""
@@ -73,6 +87,10 @@ class Results:
         self._journal.put(
             (*_name_trial("clock", trial), rate), (round(seconds, 2), round(loss, 4))
         )
+
+
+def _number(key: tuple[Any, ...], index: int) -> tuple[Any, ...]:
+    return (*key, index) if index else key
 
 
 def _name_trial(kind: str, trial: Trial) -> tuple[Any, ...]:

@@ -82,6 +82,15 @@ def test_the_faster_setting_counts_at_each_rate_with_all_its_seeds(results, tmp_
     assert compute_time(DIAMOND, BATCH, "10mbit", reopened) is None
 
 
+def test_a_step_that_was_timed_again_counts_with_its_median(results, tmp_path):
+    trial, *_ = tune(results, DIAMOND, 400, 500, 600)
+    for seconds in (0.5, 0.25, 0.125):
+        results.put_pace(trial, "2mbit", seconds, 1000)
+    reopened = Results(tmp_path / "frontier.jsonl")
+    assert compute_time(DIAMOND, BATCH, "2mbit", reopened) == Time(100.0, False)
+    assert "| 0.5, 0.25, 0.125 |" in format_tables(reopened)
+
+
 def test_the_lead_is_over_the_best_rival_and_needs_them_all(results):
     ours, *_ = tune(results, DIAMOND, 400, 500, 600)
     results.put_pace(ours, "2mbit", 0.125, 1000)
