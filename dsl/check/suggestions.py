@@ -90,15 +90,25 @@ def suggest_term(
     if name in presets:
         return f"`{name}` is a preset: write `include {name}` first in the block"
     term_names = [entry.name for entry in FAMILIES[family]]
-    help_text = (
-        _suggest_argument(word, family, arguments)
-        or did_you_mean(word, [*term_names, *constants])
-        or _suggest_other_family(word, family)
-    )
+    near = did_you_mean(word, [*term_names, *constants])
+    other = _suggest_other_family(word, family)
+    if near and other and _has_foreign_arguments(word, family, arguments):
+        near = f"{near} If not: {other}"
+    help_text = _suggest_argument(word, family, arguments) or near or other
     preset = find_nearest(word, presets)
     if preset and not help_text:
         return f"did you mean the preset `{preset}`, written `include {preset}`?"
     return help_text
+
+
+def _has_foreign_arguments(
+    word: str, family: str, arguments: Sequence[tree.Setting]
+) -> bool:
+    """Whether the term that is spelled most like `word` takes none of the arguments."""
+    name = find_nearest(word, [entry.name for entry in FAMILIES[family]])
+    if name is None or not arguments:
+        return False
+    return not any(find_argument(name, arg.name.text, family) for arg in arguments)
 
 
 def _find_equivalent_term(

@@ -89,16 +89,16 @@ def test_devices_that_come_too_late_are_refused():
 def test_the_process_that_has_too_few_is_the_one_to_blame(monkeypatch, mine, failure):
     ranks = [0, 0, 1]
     found = [SimpleNamespace(process_index=i, platform="gpu") for i in ranks]
-    monkeypatch.setattr(jax, "devices", lambda: found)
-    monkeypatch.setattr(jax, "process_index", lambda: mine)
+    monkeypatch.setattr(jax, "devices", lambda backend=None: found)
+    monkeypatch.setattr(jax, "process_index", lambda backend=None: mine)
     with pytest.raises(failure, match="needs 2"):
         devices.prepare_devices(4, num_processes=2)
 
 
 def on_second_host_of_a_pod(monkeypatch):
     pod = [SimpleNamespace(process_index=i // 4, platform="tpu") for i in range(8)]
-    monkeypatch.setattr(jax, "devices", lambda: pod)
-    monkeypatch.setattr(jax, "process_index", lambda: 1)
+    monkeypatch.setattr(jax, "devices", lambda backend=None: pod)
+    monkeypatch.setattr(jax, "process_index", lambda backend=None: 1)
     return pod
 
 

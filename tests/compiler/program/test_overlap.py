@@ -162,7 +162,7 @@ def test_twins_are_counted() -> None:
 def test_xla_knows_what_gpus_are_told(monkeypatch) -> None:
     gpu = SimpleNamespace(platform="gpu", client=SimpleNamespace(runtime_type="pjrt"))
     with monkeypatch.context() as patch:
-        patch.setattr(jax, "devices", lambda: [gpu])
+        patch.setattr(jax, "devices", lambda backend=None: [gpu])
         options = get_compiler_options()
     monkeypatch.undo()
     assert options == {"xla_gpu_enable_latency_hiding_scheduler": True}
