@@ -93,6 +93,23 @@ def keep_device_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])
 
 
+@pytest.fixture(autouse=True)
+def keep_precision(request: pytest.FixtureRequest) -> Generator[None]:
+    """Restores the 64-bit mode that a slow test's fp64 session leaves on.
+
+    Each share puts other tests after it, and some kernels of JAX fail in that mode.
+    """
+    if request.node.get_closest_marker("slow") is None:
+        yield
+        return
+    import jax
+
+    before = jax.config.read("jax_enable_x64")
+    yield
+    if jax.config.read("jax_enable_x64") != before:
+        jax.config.update("jax_enable_x64", before)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
