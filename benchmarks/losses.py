@@ -24,7 +24,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from diamond.runtime.islands.journal import read_events
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import read_records
 
 MEMBERS, STEP, CALM = 4, 0.05, 45.0  # seconds of a step, and of an undisturbed run

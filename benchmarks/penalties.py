@@ -18,13 +18,13 @@ from pathlib import Path
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.files import open_atomic
 from diamond.runtime.planning.step_ratio import (
     Goal,
     find_goal,
     make_baseline,
     measure_ratio,
 )
+from diamond.runtime.storage.files import open_atomic
 
 ROOT = Path(__file__).parent.parent
 PATH = ROOT / "runtime" / "planning" / "penalties.json"

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.data.text import TextDataset
-from diamond.runtime.progress import NoProgress
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary.scheme import student_of as student_of
     from diamond.runtime.data.user_arrays import Padded as Padded
     from diamond.runtime.data.user_data import dataset as dataset
+    from diamond.runtime.monitoring.tensorboard import tensorboard as tensorboard
     from diamond.runtime.sums.build import sums as sums
     from diamond.runtime.training.result import TrainingResult as TrainingResult
-    from diamond.runtime.training.tensorboard import tensorboard as tensorboard
     from diamond.trained import export as export
     from diamond.trained import predict as predict
     from diamond.trained import sample as sample
@@ -64,7 +64,7 @@ _EXPORTS = {
     "runtime.data.user_data": ["dataset"],
     "runtime.sums.build": ["sums"],
     "runtime.training.result": ["TrainingResult"],
-    "runtime.training.tensorboard": ["tensorboard"],
+    "runtime.monitoring.tensorboard": ["tensorboard"],
     "trained": ["export", "predict", "sample", "tabulate"],
     "dsl.vocabulary": ["Axis", "Link", "Parallel", "Policy", "Replicas", "Shard"],
     "dsl.vocabulary.phases": ["AUTO", "Epochs", "Scheduled"],
@@ -105,7 +105,7 @@ def __getattr__(name: str) -> "Any":
         )
         return sorted({*(name for name in light if name[0].isupper()), *_load_terms()})
     if name in _MODULE_BY_NAME:
-        from diamond.runtime.libraries import explain_library_errors
+        from diamond.runtime.system.libraries import explain_library_errors
 
         with explain_library_errors():
             module = importlib.import_module(f"diamond.{_MODULE_BY_NAME[name]}")

@@ -29,6 +29,8 @@ from diamond.dsl.vocabulary.roles import has_population
 from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
+from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import pass_warnings
 from diamond.runtime.data.open import convert_epochs
@@ -37,13 +39,11 @@ from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.devices import borrow_fp64
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.files import to_local_path
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
-from diamond.runtime.progress import NoProgress
-from diamond.runtime.progress_bar import open_progress
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.files import to_local_path
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.build import name_user_sums
 from diamond.runtime.sums.contract import Sums
 from diamond.runtime.tasks.user_parts import UserParts

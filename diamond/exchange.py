@@ -8,7 +8,9 @@ named mesh axis, so they must run inside `shard_map`.
 
 from diamond import deprecated as _deprecated
 from diamond.dsl.deprecated import import_moved as _import_moved
-from diamond.runtime.libraries import explain_library_errors as _explain_library_errors
+from diamond.runtime.system.libraries import (
+    explain_library_errors as _explain_library_errors,
+)
 
 # `import diamond.exchange` bypasses the package's lazy names, which do the same.
 with _explain_library_errors():

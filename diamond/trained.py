@@ -12,11 +12,11 @@ from typing import Any
 
 from flax import nnx
 
-from diamond.runtime.files import to_local_path
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.predict import predict_examples
 from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.sums import tabulate_run
+from diamond.runtime.storage.files import to_local_path
 
 
 def export(

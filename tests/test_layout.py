@@ -54,19 +54,9 @@ ROOMS = {
     "runtime": (
         "deprecated",
         "failures",
-        "user_warnings",
-        "libraries",
-        "stop_signals",
-        "untrusted_json",
-        "background",
-        "visibility",
-        "files",
-        "outputs",
-        "lock",
-        "run_layout",
-        "event_log",
-        "progress",
-        "progress_bar",
+        "system",
+        "storage",
+        "console",
         "data",
         "models",
         "sums",
@@ -80,6 +70,7 @@ ROOMS = {
         "policy",
         "supervisor",
         "training",
+        "monitoring",
         "comparison",
         "planning",
         "sweeps",
@@ -157,9 +148,9 @@ def test_no_files_import_each_other_in_a_circle():
     names = {"diamond." + _module_of(path): path for path in files}
     graph = {name: modules_of(path) & set(names) for name, path in names.items()}
     # Imports are found both by name and out of a folder.
-    assert graph["diamond.runtime.event_log"] >= {
-        "diamond.runtime.run_layout",
-        "diamond.runtime.files",
+    assert graph["diamond.runtime.storage.event_log"] >= {
+        "diamond.runtime.storage.run_layout",
+        "diamond.runtime.storage.files",
     }
     tuple(TopologicalSorter(graph).static_order())
 

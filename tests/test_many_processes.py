@@ -16,7 +16,7 @@ from diamond.dsl.check.presets import PRESETS
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_scheme, load_text
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.progress import NoProgress
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from tests.helpers.launching import (

@@ -11,7 +11,7 @@ import pytest
 
 from diamond.dsl.load import load_scheme
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.progress import NoProgress
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from tests.helpers.launching import distance, environment, scheme_in, wait_for_step

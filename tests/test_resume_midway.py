@@ -16,7 +16,7 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.leaves import from_arrays, name_leaves
-from diamond.runtime.progress import NoProgress
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from tests.test_resume import arrays

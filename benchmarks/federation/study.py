@@ -12,7 +12,7 @@ from typing import Any
 
 from benchmarks.network import Host, Line, confine, find_home, opened, relayed
 from diamond.runtime.islands.journal import read_events
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 
 DIAMONDC = (sys.executable, "-m", "diamond.runtime.cli")
 SCHEME, POLICY, RUN, LOG = "study.diamond", "policy.diamond", "runs/study", "output.log"

@@ -18,9 +18,9 @@ from typing import Any
 
 import numpy as np
 
-from diamond.runtime import files
 from diamond.runtime.data.blocks import BlockChecksums, Checksums
 from diamond.runtime.failures import RunError, SetupError, format_reason, wrap_os_errors
+from diamond.runtime.storage import files
 
 MAX_RECORD_BYTES = 2**30
 

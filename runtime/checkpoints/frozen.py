@@ -36,7 +36,7 @@ from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError, Manifest
 from diamond.runtime.failures import RunError
 from diamond.runtime.processes import Peers
-from diamond.runtime.untrusted_json import check_type
+from diamond.runtime.storage.untrusted_json import check_type
 
 META_KEY = "frozen"
 DIRECTORY_PATTERN = re.compile(r"frozen-[0-9a-f]{16}")

@@ -18,11 +18,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from diamond.runtime import files
 from diamond.runtime.failures import RunError, SetupError, format_reason
-from diamond.runtime.run_layout import MANIFEST_FILE
-from diamond.runtime.untrusted_json import check_type, parse_json
-from diamond.runtime.visibility import wait_until_visible
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import MANIFEST_FILE
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.storage.visibility import wait_until_visible
 
 NAME = MANIFEST_FILE
 STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.

@@ -22,7 +22,6 @@ from orbax.checkpoint.experimental import v1 as ocp
 
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.batches import put_global_array
-from diamond.runtime import files
 from diamond.runtime.checkpoints import (
     frozen,
     leaves,
@@ -52,8 +51,9 @@ from diamond.runtime.failures import (
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.peer_failure import as_peer_failure
 from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.run_layout import format_step_name, parse_step_name
-from diamond.runtime.visibility import refresh
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import format_step_name, parse_step_name
+from diamond.runtime.storage.visibility import refresh
 
 # JAX silently narrows these dtypes unless `jax_enable_x64` is set.
 _X64_DTYPES = ("float64", "int64", "uint64", "complex128")

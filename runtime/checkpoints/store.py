@@ -29,7 +29,6 @@ from orbax.checkpoint.experimental import v1 as ocp
 
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.runtime import files
 from diamond.runtime.checkpoints import frozen, leaves, manifest
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import (
@@ -40,8 +39,9 @@ from diamond.runtime.checkpoints.manifest import (
 from diamond.runtime.checkpoints.reader import CheckpointReader, wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.run_layout import MAX_TO_KEEP
-from diamond.runtime.visibility import is_listed, refresh
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import MAX_TO_KEEP
+from diamond.runtime.storage.visibility import is_listed, refresh
 
 
 class CheckpointStore(CheckpointReader):

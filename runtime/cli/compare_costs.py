@@ -183,7 +183,7 @@ def _plot_costs(
     rows: Sequence[CostRow], unit: CostUnit, path: Path, link: str | None
 ) -> None:
     """Saves a bar chart of the rows whose cost in `unit` is known."""
-    from diamond.runtime.training.plot import plot_bars
+    from diamond.runtime.monitoring.plot import plot_bars
 
     costs = [row.get_cost(unit) for row in rows]
     axis = _label_axis(rows)

@@ -186,7 +186,7 @@ def _describe_estimates(rows: list[Row]) -> Iterator[str]:
 
 
 def _plot_times(comparison: Comparison, path: Path) -> None:
-    from diamond.runtime.training.plot import plot_bars
+    from diamond.runtime.monitoring.plot import plot_bars
 
     bars, limits = {}, {}
     for row in comparison.rows:

@@ -25,8 +25,8 @@ from diamond.runtime.comparison.measures import Entry, Measures, measure_entries
 from diamond.runtime.comparison.trials import Candidate, Trainer, use_precision
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.files import find_cache_directory
 from diamond.runtime.planning.calibration import find_machine
+from diamond.runtime.storage.files import find_cache_directory
 from diamond.runtime.training.options import count_mesh_devices
 
 JOURNAL = Path("runs/compare.jsonl")

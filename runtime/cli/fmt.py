@@ -18,7 +18,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import get_exit_code, print_diagnostics, print_note
-from diamond.runtime.files import open_atomic, remove_partials
+from diamond.runtime.storage.files import open_atomic, remove_partials
 
 STDIN = "-"
 

@@ -26,7 +26,7 @@ from diamond.runtime.cli.output import (
     print_note,
 )
 from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
-from diamond.runtime.libraries import (
+from diamond.runtime.system.libraries import (
     LibraryError,
     as_import_failure,
     as_version_failure,

@@ -16,7 +16,7 @@ from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import find_policy_violations, load_policy
 from diamond.runtime.failures import RunInterruptedError, SetupError
-from diamond.runtime.stop_signals import list_stop_signals
+from diamond.runtime.system.stop_signals import list_stop_signals
 
 
 @click.command(
@@ -67,9 +67,9 @@ def join(
     policy = load_policy(policy_file)
     with freeze_imports():
         from diamond.runtime.cli.result import print_result
+        from diamond.runtime.console.progress_bar import open_progress
         from diamond.runtime.federation.join import JoinOptions, join_study
         from diamond.runtime.federation.protocol import DeclinedError, digest_plugins
-        from diamond.runtime.progress_bar import open_progress
 
     def ask_consent(text: str, has_agreed: bool) -> None:
         if dry_run:

@@ -14,16 +14,16 @@ from pathlib import Path
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime import lock
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
 from diamond.runtime.cli.result import print_result
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.islands.transports.processes import ProcessTransport
-from diamond.runtime.progress import Progress
-from diamond.runtime.progress_bar import open_progress
-from diamond.runtime.training.tensorboard import tensorboard
+from diamond.runtime.monitoring.tensorboard import tensorboard
+from diamond.runtime.storage import lock
 
 
 def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:

@@ -17,9 +17,9 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_error
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import DataError, Failure, PeerLostError
-from diamond.runtime.libraries import explain_library_errors
 from diamond.runtime.processes.peer_failure import die_with_parent
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.system.libraries import explain_library_errors
 
 
 @click.command(hidden=True)
@@ -55,7 +55,7 @@ def member(
                 from diamond.runtime.devices import prepare_devices
                 from diamond.runtime.islands.job import Job
                 from diamond.runtime.islands.roles import compile_member
-                from diamond.runtime.run_layout import RunDirectory
+                from diamond.runtime.storage.run_layout import RunDirectory
                 from diamond.runtime.training.session import open_session
 
             scheme, _ = load_text(scheme_text, f"{out}/scheme")

@@ -14,8 +14,8 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.new_templates import TEMPLATES, Files, render_project
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.files import to_local_path
-from diamond.runtime.libraries import make_install_command
+from diamond.runtime.storage.files import to_local_path
+from diamond.runtime.system.libraries import make_install_command
 
 EPILOG = "\n".join(
     [

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import click
 
-from diamond.runtime.files import to_local_path
-from diamond.runtime.visibility import is_listed
+from diamond.runtime.storage.files import to_local_path
+from diamond.runtime.storage.visibility import is_listed
 
 
 class LocalPath(click.Path):

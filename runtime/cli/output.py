@@ -101,7 +101,7 @@ def print_diagnostics(diagnostics: Iterable[Diagnostic], source: Source | None) 
 
 def print_json(data: Any) -> None:
     """Writes a result to stdout as one line of JSON."""
-    from diamond.runtime.untrusted_json import to_json_line
+    from diamond.runtime.storage.untrusted_json import to_json_line
 
     click.echo(to_json_line(data))
 

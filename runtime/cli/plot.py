@@ -1,7 +1,7 @@
 """`diamondc plot`: plots the loss or another metric of one or more runs.
 
 The curves are read from the metrics log of each run directory and drawn by
-`runtime.training.plot`. matplotlib is an optional dependency, so that module is only
+`runtime.monitoring.plot`. matplotlib is an optional dependency, so that module is only
 imported when the command runs.
 """
 
@@ -67,7 +67,7 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> Non
 
     with require_matplotlib():
         from diamond.runtime.cli.chart_files import check_chart_path
-        from diamond.runtime.training.plot import plot_runs
+        from diamond.runtime.monitoring.plot import plot_runs
     to = check_chart_path(to, "plot")
     run_dirs = runs or list_runs(Path("runs"))
     left_out = plot_runs(run_dirs, to, axis, metric)

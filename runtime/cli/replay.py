@@ -49,6 +49,7 @@ def replay(run: Path, engine: str) -> None:
     drift apart, so the command only reports how long they agree.
     """
     from diamond.dsl.load import load_stored
+    from diamond.runtime.console.progress_bar import open_progress
     from diamond.runtime.devices import prepare_devices
     from diamond.runtime.islands.job import Job
     from diamond.runtime.islands.journal import read_events
@@ -58,8 +59,7 @@ def replay(run: Path, engine: str) -> None:
         select_last_launch,
     )
     from diamond.runtime.islands.roles import compile_member
-    from diamond.runtime.progress_bar import open_progress
-    from diamond.runtime.run_layout import RunDirectory
+    from diamond.runtime.storage.run_layout import RunDirectory
     from diamond.runtime.training.session import open_session
 
     events = select_last_launch(read_events(RunDirectory(run)))

@@ -19,8 +19,8 @@ from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
-from diamond.runtime.run_layout import RunDirectory
-from diamond.runtime.visibility import is_listed
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.visibility import is_listed
 
 RESIZE_NEEDS_MESH = (
     "--resize only works with the mesh engine, since the reference engine has a state "
@@ -99,15 +99,15 @@ def run(
 
         with freeze_imports():
             from diamond.runtime.checkpoints import CheckpointReader
-            from diamond.runtime.progress import NoProgress
-            from diamond.runtime.progress_bar import open_progress
+            from diamond.runtime.console.progress import NoProgress
+            from diamond.runtime.console.progress_bar import open_progress
+            from diamond.runtime.monitoring.tensorboard import (
+                tensorboard as open_tensorboard,
+            )
             from diamond.runtime.training.period_log import read_wire_bytes
             from diamond.runtime.training.run import run_session
             from diamond.runtime.training.saved_weights import read_weights
             from diamond.runtime.training.session import open_session
-            from diamond.runtime.training.tensorboard import (
-                tensorboard as open_tensorboard,
-            )
 
         # Every process writes heartbeats, but only rank 0 shows a progress bar.
         heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)

@@ -74,10 +74,12 @@ def serve(
     run_dir = out or Path("runs") / scheme.name
     with freeze_imports():
         from diamond.runtime.cli.result import print_result
+        from diamond.runtime.console.progress_bar import open_progress
         from diamond.runtime.federation.protocol import digest_plugins
         from diamond.runtime.federation.serve import ServeOptions, serve_sites
-        from diamond.runtime.progress_bar import open_progress
-        from diamond.runtime.training.tensorboard import tensorboard as open_tensorboard
+        from diamond.runtime.monitoring.tensorboard import (
+            tensorboard as open_tensorboard,
+        )
 
     serve_options = ServeOptions(
         root=Path(file).parent,

@@ -1,8 +1,8 @@
 """`diamondc status`: prints the progress of training runs as a table or as JSON.
 
-`runtime.training.status` reads everything from the run directories, without contacting
-the training processes. The command therefore also works for finished runs and for runs
-on other hosts that share the file system.
+`runtime.monitoring.status` reads everything from the run directories, without
+contacting the training processes. The command therefore also works for finished runs
+and for runs on other hosts that share the file system.
 """
 
 from dataclasses import asdict
@@ -15,7 +15,7 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json
 
 if TYPE_CHECKING:
-    from diamond.runtime.training.status import RunStatus
+    from diamond.runtime.monitoring.status import RunStatus
 
 COLUMNS = ["run", "state", "step", "loss", "held out", "examples/s", "left", "saved"]
 
@@ -40,8 +40,8 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table
+    from diamond.runtime.monitoring.status import read_status
     from diamond.runtime.training.run_directory import list_runs
-    from diamond.runtime.training.status import read_status
 
     statuses = [read_status(run_dir) for run_dir in runs or list_runs(Path("runs"))]
     if output_format == "json":
@@ -55,7 +55,7 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
 
 def _format_row(run_status: "RunStatus") -> list[str]:
     """Returns one cell per entry of `COLUMNS`, with "-" for unknown values."""
-    from diamond.runtime.progress import format_duration
+    from diamond.runtime.console.progress import format_duration
 
     total = "" if run_status.steps is None else f"/{run_status.steps:,}"
     metrics = (

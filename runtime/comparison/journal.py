@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from diamond.runtime.failures import SetupError, format_reason
-from diamond.runtime.files import open_regular, sync, try_flock
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage.files import open_regular, sync, try_flock
+from diamond.runtime.storage.untrusted_json import parse_json
 
 FORMAT = 1
 _HEADER = json.dumps({"format": FORMAT}).encode()

@@ -22,7 +22,6 @@ from PIL import Image
 
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.vocabulary.data import Augmentation, Flip, Images
-from diamond.runtime import files
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
@@ -55,6 +54,7 @@ from diamond.runtime.data.pixels import (
 )
 from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.storage import files
 
 # Part of the cache key. Raise it whenever `decode_image` changes its pixels.
 DECODER_VERSION = 3

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from diamond.dsl.legality.data import find_path_problem
-from diamond.runtime import files
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.storage import files
 
 # Subdirectory of `root` for decoded images, tokenized text and converted tables.
 CACHE_DIR = ".diamond"

@@ -28,7 +28,7 @@ from diamond.runtime.data.sites import (
     read_classes,
 )
 from diamond.runtime.failures import DataError
-from diamond.runtime.untrusted_json import check_count, check_type
+from diamond.runtime.storage.untrusted_json import check_count, check_type
 
 if TYPE_CHECKING:
     from diamond.runtime.data.table.stream import StreamedTable

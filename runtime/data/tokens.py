@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
 from diamond.dsl.diagnostics.wording import did_you_mean
-from diamond.runtime import files
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import (
     CACHE_DIR,
@@ -27,6 +26,7 @@ from diamond.runtime.data.paths import (
     make_cache_key,
 )
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.storage import files
 
 PART_BYTES = 32 * 2**20  # bytes of text per cache file
 PIECE_BYTES = 2**16  # bytes per string that the tokenizer is given

@@ -15,6 +15,7 @@ import numpy as np
 from diamond.compiler.program.batches import cast_exactly, count_examples
 from diamond.compiler.program.evaluation import check_example_shapes
 from diamond.compiler.step.batch_tree import Template, flatten_batch, make_template
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     CONTENTS_KEY,
@@ -45,7 +46,6 @@ from diamond.runtime.data.user_rows import (
     scan_rows,
 )
 from diamond.runtime.failures import DataError
-from diamond.runtime.user_warnings import warn_user
 
 NUM_HASHED_EXAMPLES = 64
 

@@ -17,7 +17,7 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.federation.transport import admit
 from diamond.runtime.islands.event_loop import POLL_SECONDS
 from diamond.runtime.islands.messages import READY, Message
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 
 AWAY_SECONDS = 600.0  # that sites which are not connected are awaited
 # What a site is doing, besides the kind of the message whose answer it awaits.

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import SetupError, explain_out_of_memory
 from diamond.runtime.federation import farewell, protocol
 from diamond.runtime.federation.disclosure import describe_study
@@ -36,8 +37,7 @@ from diamond.runtime.islands.messages import Layouts, Message
 from diamond.runtime.islands.roles import warm_up_island
 from diamond.runtime.islands.rounds.member import RoundMember
 from diamond.runtime.islands.transports.interface import Link
-from diamond.runtime.progress import Progress
-from diamond.runtime.run_layout import LEDGER_FILE, RunDirectory
+from diamond.runtime.storage.run_layout import LEDGER_FILE, RunDirectory
 from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run

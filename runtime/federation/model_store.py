@@ -16,7 +16,7 @@ from diamond.runtime.islands.rounds.state_transfer import (
     import_replica,
 )
 from diamond.runtime.processes import ALONE
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.skipped_batches import NonFiniteError
 

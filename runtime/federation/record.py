@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.runtime.federation.state_files import read_state, write_state
-from diamond.runtime.run_layout import MAX_TO_KEEP
+from diamond.runtime.storage.run_layout import MAX_TO_KEEP
 
 RECORD_FILE = "sites/record.json"
 MAX_BYTES = 2**28

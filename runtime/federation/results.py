@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from diamond.runtime.federation.protocol import is_count, is_finite
-from diamond.runtime.run_layout import RunDirectory, format_step_name
+from diamond.runtime.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.training.evaluations import LoggedMetrics
 from diamond.runtime.training.result import TrainingResult
 

@@ -15,6 +15,7 @@ from typing import Any
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import identity
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.handover import Handover
@@ -39,9 +40,8 @@ from diamond.runtime.islands.journal import open_journal
 from diamond.runtime.islands.result import collect_result
 from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
 from diamond.runtime.islands.rounds.protocol import make_round_config
-from diamond.runtime.progress import Progress
-from diamond.runtime.run_layout import RunDirectory
-from diamond.runtime.stop_signals import record_stop_signals
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.evaluations import check_metrics

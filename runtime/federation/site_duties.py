@@ -7,6 +7,7 @@ import numpy as np
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary.roles import replicas_agree_after
 from diamond.runtime.checkpoints import leaves
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.federation import protocol
@@ -19,7 +20,6 @@ from diamond.runtime.islands.rounds.state_transfer import (
     import_replica,
     replace_arrays,
 )
-from diamond.runtime.progress import Progress
 from diamond.runtime.training.metrics import format_metrics
 from diamond.runtime.training.site_metrics import average_sums, make_site_measure
 

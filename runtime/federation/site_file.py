@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.runtime.federation.state_files import read_state, write_state
-from diamond.runtime.untrusted_json import check_type
+from diamond.runtime.storage.untrusted_json import check_type
 
 SITE_FILE = "site.json"
 MAX_BYTES = 2**24

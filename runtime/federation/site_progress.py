@@ -3,11 +3,11 @@
 import time
 from statistics import fmean
 
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.journal import choose_log_interval
 from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.islands.transports.interface import Link
-from diamond.runtime.progress import Progress
 from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, MetricsLog
 
 

@@ -6,9 +6,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, TypeVar
 
-from diamond.runtime import files
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from typing import Any
 from diamond.dsl.vocabulary.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.outputs import check_replaceable
+from diamond.runtime.storage.outputs import check_replaceable
 from diamond.runtime.weights.hugging_face import (
     ADAPTER_CONFIG,
     ADAPTER_FILE,

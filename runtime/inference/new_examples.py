@@ -37,7 +37,7 @@ from diamond.runtime.inference.tree_inputs import (
     open_like_training,
     open_tree,
 )
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.user_metrics import FORWARD_ADVICE, Forward
 
 Array = NDArray[Any]

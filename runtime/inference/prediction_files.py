@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.outputs import check_replaceable
+from diamond.runtime.storage.outputs import check_replaceable
 
 # Maps the name of each output array to its column header. Other arrays are id columns.
 HEADERS = {

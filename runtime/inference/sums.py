@@ -8,15 +8,15 @@ import jax
 import numpy as np
 
 from diamond.dsl.vocabulary.sums import learns_by_sums
-from diamond.runtime import files
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.inference.new_examples import Array, NewExamples
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
-from diamond.runtime.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
+from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.sums.build import make_sums
 from diamond.runtime.sums.columns import COLUMNS, read_columns
 from diamond.runtime.sums.contract import Arrays, Columns, Sums
-from diamond.runtime.untrusted_json import parse_json
 
 BATCH_SIZE = 8192
 

@@ -19,19 +19,23 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.models import Clicks, Transformer
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime import files
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import read_saved_scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
-from diamond.runtime.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES, RunDirectory
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import (
+    INPUTS_FILE,
+    MAX_INPUTS_BYTES,
+    RunDirectory,
+)
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.tasks.built_in import count_categories, find_experts
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import extract_evaluations, is_saved, read_records
 from diamond.runtime.training.saved_weights import read_weights
-from diamond.runtime.untrusted_json import check_type, parse_json
 from diamond.runtime.weights.safetensors import Tensors
 
 UserModel = nnx.Module | ModuleFactory

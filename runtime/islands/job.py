@@ -25,7 +25,7 @@ from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
 from diamond.runtime.islands.messages import MEASURED, NON_FINITE, Message
 from diamond.runtime.processes import ALONE
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.site_metrics import make_evaluate_fn

@@ -28,10 +28,10 @@ from typing import Any
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_batch_shards
 from diamond.dsl.vocabulary.sums import learns_by_sums
-from diamond.runtime.event_log import Event, EventLog, iter_events
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunError, wrap_os_errors
-from diamond.runtime.progress import Progress
-from diamond.runtime.run_layout import EVENTS_FILE, RunDirectory
+from diamond.runtime.storage.event_log import Event, EventLog, iter_events
+from diamond.runtime.storage.run_layout import EVENTS_FILE, RunDirectory
 from diamond.runtime.training.metrics import (
     CONVERGED,
     Metrics,

@@ -16,6 +16,7 @@ import jax
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.event_loop import run_event_loop
@@ -24,8 +25,7 @@ from diamond.runtime.islands.journal import Journal, open_journal
 from diamond.runtime.islands.result import IslandCounts, collect_result
 from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Transport
-from diamond.runtime.progress import Progress
-from diamond.runtime.stop_signals import record_stop_signals
+from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.evaluations import check_metrics

@@ -34,7 +34,7 @@ from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.islands.transports.threads import ThreadTransport
 from diamond.runtime.reference.replay.rounds import RoundsReplay
 from diamond.runtime.reference.replay.server import ServerReplay
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 
 Events = Sequence[dict[str, Any]]
 MESSAGE_TIMEOUT_SECONDS = 60.0  # simulated time to wait for a logged message

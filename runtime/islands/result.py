@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from diamond.dsl.vocabulary import Train
 from diamond.runtime.islands.journal import Journal
-from diamond.runtime.run_layout import RunDirectory, format_step_name
+from diamond.runtime.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.result import TrainingResult
 

@@ -17,9 +17,9 @@ import jax
 from diamond.compiler.cost.machine import Machine, look_up_machine
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
-from diamond.runtime import files
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.planning.probes import count_cores, measure_machine
+from diamond.runtime.storage import files
 
 # Raise this when the probes or the formulas change the meaning of a speed.
 _VERSION = 1

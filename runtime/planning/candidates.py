@@ -26,7 +26,7 @@ from diamond.runtime.data.open_scheme import open_present_sites
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.planning.decisions import Values
 from diamond.runtime.planning.priors import Penalty, estimate_penalty, knows_codec
-from diamond.runtime.training.daily_limit import check_total_bytes
+from diamond.runtime.policy.daily_limit import check_total_bytes
 from diamond.runtime.training.session import Session, open_session
 
 # The estimate of a step's memory can be a tenth below what XLA allocates.

@@ -14,10 +14,10 @@ from matplotlib.ticker import EngFormatter, FixedLocator, FuncFormatter, NullLoc
 
 from diamond.compiler.plan import MeshAxis
 from diamond.dsl.diagnostics.wording import format_seconds
+from diamond.runtime.monitoring.plot import COLOURS, STYLE, save_figure
 from diamond.runtime.planning.candidates import Candidate
 from diamond.runtime.planning.decisions import describe_values
 from diamond.runtime.planning.search import Search
-from diamond.runtime.training.plot import COLOURS, STYLE, save_figure
 
 # From a hundredth of the declared bandwidth to a thousand times as much.
 FACTORS = np.logspace(-2, 3, 41)

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.runtime import files
 from diamond.runtime.failures import SetupError, format_reason
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json
 
 DAY_SECONDS = 24 * 60 * 60
 MAX_LEDGER_BYTES = 2**20

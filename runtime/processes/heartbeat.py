@@ -12,8 +12,13 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from diamond.runtime.background import repeat_in_background
-from diamond.runtime.progress import UNKNOWN_WORK, ExampleWork, NoProgress, Progress
+from diamond.runtime.console.progress import (
+    UNKNOWN_WORK,
+    ExampleWork,
+    NoProgress,
+    Progress,
+)
+from diamond.runtime.system.background import repeat_in_background
 
 INTERVAL_SECONDS = 1.0
 

@@ -8,8 +8,8 @@ publishes them in `LAUNCHED`, where `diamond.run` picks them up.
 from contextvars import ContextVar
 from typing import NamedTuple
 
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.processes.peers import Peers
-from diamond.runtime.progress import Progress
 
 
 class LaunchedProcess(NamedTuple):

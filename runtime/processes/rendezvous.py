@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.processes.addresses import get_host, is_loopback
-from diamond.runtime.untrusted_json import check_type, parse_json
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 # Time before a process tells the user, once, that it is still waiting.
 NOTICE_DELAY_SECONDS = 5.0

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Iterator
 from typing import Protocol
 
-from diamond.runtime.background import repeat_in_background
+from diamond.runtime.system.background import repeat_in_background
 
 POLL_SECONDS = 0.25
 

@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from diamond.runtime.failures import PeerLostError, SetupError
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
-from diamond.runtime.stop_signals import STOP_SIGNALS
+from diamond.runtime.system.stop_signals import STOP_SIGNALS
 
 # Worker exit codes, as defined in `failures.py`: an invalid configuration or setup.
 REJECTED_CODES = (1, 2)

@@ -12,10 +12,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from diamond.runtime import files
-from diamond.runtime.event_log import EventLog
 from diamond.runtime.failures import format_reason
-from diamond.runtime.run_layout import CRASH_FILE, EVENTS_FILE
+from diamond.runtime.storage import files
+from diamond.runtime.storage.event_log import EventLog
+from diamond.runtime.storage.run_layout import CRASH_FILE, EVENTS_FILE
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import HostIndices
 

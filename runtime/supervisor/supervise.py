@@ -26,14 +26,14 @@ from diamond.runtime.failures import (
     RunInterruptedError,
     SetupError,
 )
-from diamond.runtime.lock import RESTART_LOCK, hold_lock
-from diamond.runtime.run_layout import RunDirectory
-from diamond.runtime.stop_signals import record_stop_signals
+from diamond.runtime.storage.lock import RESTART_LOCK, hold_lock
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.supervisor import report
 from diamond.runtime.supervisor.blame import PAUSED, Cause
 from diamond.runtime.supervisor.hosts import ElasticConfig, ElasticHosts, FixedHosts
 from diamond.runtime.supervisor.watch import WorkerMonitor
 from diamond.runtime.supervisor.workers import Worker, kill_process
+from diamond.runtime.system.stop_signals import record_stop_signals
 
 MAX_BACKOFF_SECONDS = 60.0
 

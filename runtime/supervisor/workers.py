@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import IO
 
 from diamond.runtime.processes.heartbeat import read_heartbeat
-from diamond.runtime.stop_signals import STOP_SIGNALS
 from diamond.runtime.supervisor.blame import WorkerStatus
+from diamond.runtime.system.stop_signals import STOP_SIGNALS
 
 
 class Worker:

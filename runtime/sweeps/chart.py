@@ -14,9 +14,9 @@ from matplotlib.figure import Figure
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.vary import Choice, Domain
+from diamond.runtime.monitoring.plot import BEST_MARK, COLOURS, STYLE, save_figure
 from diamond.runtime.sweeps.report import name_paths
 from diamond.runtime.sweeps.search import Search
-from diamond.runtime.training.plot import BEST_MARK, COLOURS, STYLE, save_figure
 
 NUM_COLUMNS = 3
 GREY = "#999999"

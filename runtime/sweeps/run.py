@@ -10,7 +10,7 @@ from diamond.dsl.vocabulary import Choice
 from diamond.dsl.vocabulary.vary import Range
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.lock import hold_lock
+from diamond.runtime.storage.lock import hold_lock
 from diamond.runtime.sweeps.search import Search, Subject
 from diamond.runtime.sweeps.shares import History, choose_next
 from diamond.runtime.sweeps.slices import Slice

@@ -27,7 +27,7 @@ from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.comparison.trials import use_precision
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import SetupError
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.trial import Trial, read_trial
 

@@ -14,6 +14,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.comparison.identity import hash_held_out
 from diamond.runtime.comparison.trials import use_precision
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import (
     DataError,
@@ -22,8 +23,7 @@ from diamond.runtime.failures import (
     RunInterruptedError,
     is_out_of_memory,
 )
-from diamond.runtime.progress import Progress
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sweeps.programs import TrialSession
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.trial import Status, Trial

@@ -23,6 +23,7 @@ from diamond.compiler.step.task import (
     override_gather,
 )
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.models.example_keys import (
     EXAMPLE_KEY,
@@ -31,7 +32,6 @@ from diamond.runtime.models.example_keys import (
     Shape,
 )
 from diamond.runtime.tasks.tracing import trace_init
-from diamond.runtime.user_warnings import warn_user
 
 
 class _Draw(NamedTuple):

@@ -27,6 +27,7 @@ from diamond.compiler.step.task import (
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import Ensemble, Scheme
 from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.tasks import user_metrics
 from diamond.runtime.tasks.loss_probe import compute_loss_from_outputs, find_model_call
@@ -36,7 +37,6 @@ from diamond.runtime.tasks.precision import widen_to_fp64
 from diamond.runtime.tasks.user_loss import count_batch_parts
 from diamond.runtime.tasks.user_measure import measure_values, report_values
 from diamond.runtime.tasks.user_metrics import CALLED, FORWARDED, PLAIN, Forward
-from diamond.runtime.user_warnings import warn_user
 
 # Outputs that are collected unasked, for a logged value, may take this much memory.
 MAX_OUTPUT_BYTES = 2**30

@@ -27,9 +27,9 @@ from diamond.compiler.step.task import (
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.tasks.decomposition import ReadBatch, find_coupled
 from diamond.runtime.tasks.losses import LossFn
-from diamond.runtime.user_warnings import warn_user
 
 # Keys that `metrics.jsonl` and evaluations already use, and that `aux` must avoid.
 RESERVED_NAMES = (

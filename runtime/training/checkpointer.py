@@ -15,7 +15,6 @@ from concurrent.futures import Future
 from typing import Any
 
 from diamond.compiler.plan import TensorSpec
-from diamond.runtime.background import run_in_background
 from diamond.runtime.checkpoints import CheckpointStore, identity
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data.dataset import Fingerprint
@@ -23,7 +22,8 @@ from diamond.runtime.failures import Failure, PeerLostError
 from diamond.runtime.processes.finite_check import FiniteCheck
 from diamond.runtime.processes.peer_failure import as_peer_failure
 from diamond.runtime.processes.peers import Peers, fail_together
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.system.background import run_in_background
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 

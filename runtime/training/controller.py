@@ -8,7 +8,7 @@ resumed run that reads the evaluations back from the metrics log.
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from diamond.runtime.run_layout import MAX_TO_KEEP
+from diamond.runtime.storage.run_layout import MAX_TO_KEEP
 from diamond.runtime.training.evaluations import (
     LoggedMetrics,
     find_best_step,

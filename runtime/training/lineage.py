@@ -5,7 +5,7 @@ from typing import Any
 
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import SetupError
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import read_records
 
 # In the metrics log, a round. In a checkpoint's metadata, the best member.

@@ -25,7 +25,7 @@ from diamond.runtime.processes.peers import (
     fail_together,
     gather_results,
 )
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.build import make_passes
 from diamond.runtime.sums.passes import Passes
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts

@@ -19,12 +19,17 @@ from typing import Any
 
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.runtime.console.progress import (
+    UNKNOWN_WORK,
+    ExampleWork,
+    NoProgress,
+    Progress,
+)
 from diamond.runtime.data import Batch, DataError, Dataset, Prefetcher
 from diamond.runtime.failures import RunError, RunInterruptedError
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
-from diamond.runtime.progress import UNKNOWN_WORK, ExampleWork, NoProgress, Progress
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.passes import Passes
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.controller import RunController

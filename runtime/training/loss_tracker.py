@@ -14,9 +14,9 @@ from typing import Any
 import jax
 import numpy as np
 
+from diamond.runtime.console.progress import ExampleWork, Progress, Stopwatch
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.arrays import average_local_shards
-from diamond.runtime.progress import ExampleWork, Progress, Stopwatch
 from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
 from diamond.runtime.training.skipped_batches import NonFiniteError
 

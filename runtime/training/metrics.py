@@ -22,9 +22,9 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, TypeAlias, TypeGuard
 
-from diamond.runtime import files
 from diamond.runtime.failures import RunError, wrap_os_errors
-from diamond.runtime.untrusted_json import parse_json, to_json_line
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json, to_json_line
 
 MAX_FILE_BYTES = 2**30
 # Marks a change of settings after which evaluations measure something else.

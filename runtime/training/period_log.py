@@ -9,9 +9,9 @@ from diamond.compiler.plan.exchanges import Course
 from diamond.compiler.program.program import Program
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary import ByLoss, Phase
+from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.training.metrics import is_number, read_records
-from diamond.runtime.training.sent_bytes import make_byte_counter
 
 
 def read_wire_bytes(plan: Plan, metrics: Path) -> dict[str, float]:

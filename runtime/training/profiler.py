@@ -9,10 +9,10 @@ from typing import Any
 
 import jax
 
-from diamond.runtime import files
+from diamond.runtime.console.progress import Progress, Stopwatch
 from diamond.runtime.failures import format_reason
 from diamond.runtime.processes import Peers
-from diamond.runtime.progress import Progress, Stopwatch
+from diamond.runtime.storage import files
 from diamond.runtime.training.engine import Engine
 
 NUM_TRACED_STEPS = 5

@@ -20,10 +20,10 @@ from diamond.dsl.vocabulary.evaluation import Best
 from diamond.runtime.checkpoints import abstract_state, identity
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.reader import RESETTABLE_PREFIXES
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.progress import Progress
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.comparability import count_examples, measures_differently
 from diamond.runtime.training.controller import RunController

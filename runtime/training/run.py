@@ -29,19 +29,20 @@ from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.checkpoints import CheckpointReader, abstract_state
 from diamond.runtime.checkpoints.identity import Meta, describe_run, describe_student
+from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Dataset, LocalDataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import wrap_value_errors
+from diamond.runtime.policy.daily_limit import enforce_policy
+from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.progress import Progress
 from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.run_layout import LEDGER_FILE, RunDirectory
+from diamond.runtime.storage.run_layout import LEDGER_FILE, RunDirectory
 from diamond.runtime.targets import describe_mismatch
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training import preflight
-from diamond.runtime.training.daily_limit import enforce_policy
 from diamond.runtime.training.distillation import (
     compile_student,
     make_reference_student,
@@ -57,7 +58,6 @@ from diamond.runtime.training.population import Selection
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.sent_bytes import make_byte_counter
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.site_metrics import make_evaluate_fn
 from diamond.runtime.training.throughput import measure_example

@@ -1,4 +1,4 @@
-"""Takes ownership of a run directory, whose layout is in `runtime/run_layout.py`.
+"""Takes ownership of a run directory, whose layout is in `storage/run_layout.py`.
 
 All processes of a run must see the directory at the same path.
 """
@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.dsl.vocabulary.evaluation import Patience
-from diamond.runtime import files, lock
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.run_layout import (
+from diamond.runtime.storage import files, lock
+from diamond.runtime.storage.run_layout import (
     CRASH_FILE,
     EVENTS_FILE,
     METRICS_FILE,
     RUN_INFO_FILE,
     RunDirectory,
 )
-from diamond.runtime.visibility import refresh, wait_until_visible
+from diamond.runtime.storage.visibility import refresh, wait_until_visible
 
 # A supervisor or an interrupted start may create these before `run.json` exists.
 _EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH_FILE, EVENTS_FILE)

@@ -11,7 +11,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.evaluation import Best, Patience
-from diamond.runtime.training.daily_limit import DailyLimit
+from diamond.runtime.policy.daily_limit import DailyLimit
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from diamond.runtime.progress import Progress
-from diamond.runtime.stop_signals import list_stop_signals
+from diamond.runtime.console.progress import Progress
+from diamond.runtime.system.stop_signals import list_stop_signals
 
 
 class SignalListener:
@@ -32,7 +32,7 @@ class SignalListener:
         signal_number: The latest signal received, or None. Poll it after every step.
 
     Example:
-        >>> from diamond.runtime.progress import NoProgress
+        >>> from diamond.runtime.console.progress import NoProgress
         >>> with SignalListener(NoProgress()).listen() as listener:
         ...     listener.signal_number is None
         True

@@ -8,7 +8,7 @@ from diamond.compiler.program.model_flops import count_model_flops
 from diamond.dsl.vocabulary import Population, Text, Transformer
 from diamond.dsl.vocabulary.hardware import find_peak_flops
 from diamond.dsl.vocabulary.roles import iter_strategies
-from diamond.runtime.progress import ExampleWork
+from diamond.runtime.console.progress import ExampleWork
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.session import Session
 

@@ -29,9 +29,9 @@ from diamond.dsl.vocabulary.hugging_face import (
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import format_1
-from diamond.runtime.files import open_atomic
 from diamond.runtime.models.adapters import ADAPTER_KEY
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage.files import open_atomic
+from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.weights.hugging_face_params import ParamMapping, map_params
 from diamond.runtime.weights.lazy import LazyTensor
 from diamond.runtime.weights.safetensors import Tensors, write_tensors

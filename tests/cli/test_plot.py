@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import diamond
-from diamond.runtime.training.curves import Point, read_curve
+from diamond.runtime.monitoring.curves import Point, read_curve
 from diamond.runtime.training.run_directory import open_run
 
 
@@ -122,7 +122,7 @@ def test_what_cannot_be_drawn(call, folder, tmp_path):
 
 def test_it_names_the_extra_that_is_missing(call, folder, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    monkeypatch.delitem(sys.modules, "diamond.runtime.training.plot", raising=False)
+    monkeypatch.delitem(sys.modules, "diamond.runtime.monitoring.plot", raising=False)
     code, _, err = call("plot", folder, "--to", "runs.png")
     assert code == 2
     assert "install it with `pip install 'diamondc[plot]'`" in err

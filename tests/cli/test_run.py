@@ -6,7 +6,7 @@ import os
 import pytest
 
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.lock import hold_lock
+from diamond.runtime.storage.lock import hold_lock
 
 
 def test_run_ends_with_one_json_object(call, scheme, tmp_path):

@@ -16,7 +16,7 @@ from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_compiled, replay_reference
 from diamond.runtime.islands.roles import compile_member, make_coordinator
 from diamond.runtime.islands.transports.threads import ThreadTransport
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.session import open_session
 
 STEPS, BOUND = 16, 1e-10

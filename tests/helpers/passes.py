@@ -6,8 +6,8 @@ import pyarrow.parquet as pq
 from sklearn.linear_model import LogisticRegression
 
 from diamond.dsl.load import load_text
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.progress import NoProgress
 from diamond.runtime.sums.build import make_sums
 from diamond.runtime.sums.columns import read_columns
 from diamond.runtime.training.run import run_session

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from diamond.runtime.console.progress import ProgressLines
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import Failure
-from diamond.runtime.progress import ProgressLines
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule

@@ -22,7 +22,6 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from diamond.runtime import files
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.paths import (
     CACHE_DIR,
@@ -52,7 +51,8 @@ from diamond.runtime.data.table.text import (
     split_records,
 )
 from diamond.runtime.failures import as_data_error
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json
 
 # Text up to this many bytes parses in about a second, so it is not cached.
 MAX_UNCACHED_BYTES = 64 * 2**20

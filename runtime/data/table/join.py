@@ -65,7 +65,7 @@ from diamond.runtime.data.table.source import (
 )
 from diamond.runtime.data.table.stats import scan_rows
 from diamond.runtime.failures import DataError, format_reason
-from diamond.runtime.files import write_atomic
+from diamond.runtime.storage.files import write_atomic
 
 T = TypeVar("T")
 # Bytes per key hash. A million keys collide with a probability of about 1e-17.

@@ -6,7 +6,7 @@ does not import pyarrow, which a coordinator without data need not have.
 
 from typing import Any
 
-from diamond.runtime.untrusted_json import check_count, check_type
+from diamond.runtime.storage.untrusted_json import check_count, check_type
 
 # Features and weights are read as float32, which also bounds their sums.
 MAX_VALUE = 3.5e38

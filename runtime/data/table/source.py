@@ -42,8 +42,8 @@ from diamond.runtime.data.table.text import (
     parse_libsvm,
 )
 from diamond.runtime.failures import DataError, as_data_error
-from diamond.runtime.files import read_regular, write_atomic
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage.files import read_regular, write_atomic
+from diamond.runtime.storage.untrusted_json import parse_json
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -18,7 +18,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self
 
-from diamond.runtime import files
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.network.addresses import name_this_host, parse_address
@@ -34,7 +33,8 @@ from diamond.runtime.federation.network.invitation import (
     Invitation,
     format_invitation,
 )
-from diamond.runtime.untrusted_json import check_type, parse_json
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 KEY_FILE, LIST_FILE = "authority.key", "sites.json"
 MAX_LIST_BYTES = 2**26

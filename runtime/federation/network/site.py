@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from diamond.runtime import files
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates, rpc
 from diamond.runtime.federation.network.addresses import find_proxy, parse_address
@@ -31,6 +30,7 @@ from diamond.runtime.federation.network.stream import (
     estimate_sent_bytes as estimate_sent_bytes,
 )
 from diamond.runtime.islands.messages import Layouts, Message
+from diamond.runtime.storage import files
 
 ENROLMENT_SECONDS = 20.0
 MAX_PEM_BYTES = 2**14

@@ -21,7 +21,7 @@ from diamond.runtime.islands.transports.processes import (
     BEATS_PER_TIMEOUT,
     ProcessTransport,
 )
-from diamond.runtime.visibility import refresh
+from diamond.runtime.storage.visibility import refresh
 
 
 @dataclass(frozen=True, slots=True)

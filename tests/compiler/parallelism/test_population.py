@@ -31,9 +31,9 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
+from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
-from diamond.runtime.training.sent_bytes import make_byte_counter
 from tests.helpers.columns import MODEL, Images, images_at
 from tests.helpers.shards import MODEL as TRANSFORMER
 from tests.helpers.shards import Tokens, cut_scheme, tokens_at

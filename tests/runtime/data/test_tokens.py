@@ -10,8 +10,8 @@ import pytest
 import tokenizers
 
 from diamond.dsl.vocabulary import Scheme, Text, Transformer
-from diamond.runtime import files
 from diamond.runtime.data import DataError, format_1, open_data
+from diamond.runtime.storage import files
 from diamond.runtime.tasks.task import make_task
 
 WORDS = ("<eos>", "<unk>", "a", "b", "c", "d")

@@ -10,6 +10,7 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.result import print_result
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.journal import read_events
@@ -17,12 +18,11 @@ from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.replay import select_last_launch
 from diamond.runtime.islands.result import IslandCounts
 from diamond.runtime.islands.transports.threads import ThreadTransport
-from diamond.runtime.progress import NoProgress
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.monitoring.status import read_status
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
-from diamond.runtime.training.status import read_status
 from tests.helpers.islands import Run, compile_scheme, simulate, write_scheme
 from tests.helpers.islands import fp64 as fp64
 

@@ -9,13 +9,13 @@ from click.testing import CliRunner
 
 from diamond.dsl.load import load_text
 from diamond.runtime.cli.status import status
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.islands.journal import (
     LOG_INTERVAL_STEPS,
     open_journal,
     read_events,
 )
-from diamond.runtime.progress import NoProgress
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import read_records
 from diamond.runtime.training.run_directory import open_run
 from tests.helpers.islands import write_scheme

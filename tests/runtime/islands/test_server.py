@@ -15,7 +15,7 @@ from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_reference
 from diamond.runtime.islands.server.model import ServerModel
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.session import open_session
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401

@@ -22,10 +22,10 @@ from diamond.runtime.failures import (
     SetupError,
 )
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.sums import rows as chunks
 from diamond.runtime.training.metrics import read_records
 from diamond.runtime.training.session import open_session
-from diamond.runtime.training.status import read_status
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.launching import launch, scheme_in
 from tests.helpers.passes import (

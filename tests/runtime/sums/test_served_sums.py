@@ -6,7 +6,7 @@ import diamond
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation import join
-from diamond.runtime.training.status import read_status
+from diamond.runtime.monitoring.status import read_status
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import (
     fit_pooled,

@@ -15,8 +15,8 @@ import pytest
 
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import ChildExitError, RunError, RunInterruptedError
-from diamond.runtime.lock import RESTART_LOCK, find_owner
 from diamond.runtime.processes.elastic import ElasticMesh
+from diamond.runtime.storage.lock import RESTART_LOCK, find_owner
 from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
 from diamond.runtime.supervisor.supervise import Backoff
 from tests.helpers.launching import is_there

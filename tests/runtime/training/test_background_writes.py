@@ -10,16 +10,16 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary.evaluation import Best
-from diamond.runtime import background
 from diamond.runtime.checkpoints import CheckpointStore, manifest
+from diamond.runtime.console.progress import ProgressLines
 from diamond.runtime.failures import PeerLostError, RunError
+from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.processes.peers import CoordinatedPeers
-from diamond.runtime.progress import ProgressLines
+from diamond.runtime.system import background
 from diamond.runtime.training import checkpointer
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
-from diamond.runtime.training.status import read_status
 from tests.runtime.fakes import Drift, Numbers, final_params
 from tests.runtime.processes.stores import Texts, in_threads
 

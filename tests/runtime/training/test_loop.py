@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.console.progress import ProgressLines
 from diamond.runtime.data import DataError
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes import ALONE
 from diamond.runtime.processes.finite_check import FiniteCheck
 from diamond.runtime.processes.peers import CoordinatedPeers
-from diamond.runtime.progress import ProgressLines
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -74,7 +74,7 @@ def rates(folder):
 @pytest.mark.parametrize("ahead", [True, False])
 def test_rates_are_those_of_finished_steps(tmp_path, monkeypatch, steps, ahead):
     clock = Clock()
-    monkeypatch.setattr("diamond.runtime.progress.time", clock)
+    monkeypatch.setattr("diamond.runtime.console.progress.time", clock)
     run(tmp_path, TrainingSchedule(steps, log_every=10), Timed(clock, ahead))
     assert rates(tmp_path) == [pytest.approx(5 / 2)] * len(rates(tmp_path))
 

@@ -6,8 +6,8 @@ import jax
 import pytest
 
 import diamond
+from diamond.runtime.console.progress import ProgressLines
 from diamond.runtime.failures import RunError
-from diamond.runtime.progress import ProgressLines
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule

@@ -8,7 +8,7 @@ import time
 import pytest
 
 import diamond
-from diamond.runtime.progress import NoProgress
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.training.signals import SignalListener
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.progress import UNKNOWN_WORK, NoProgress
+from diamond.runtime.console.progress import UNKNOWN_WORK, NoProgress
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.site_metrics import make_evaluate_fn
 from diamond.runtime.training.skipped_batches import NonFiniteError

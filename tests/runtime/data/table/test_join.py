@@ -19,7 +19,7 @@ from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.session import open_session
 from tests.runtime.processes.stores import Texts, in_threads
 

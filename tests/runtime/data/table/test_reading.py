@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary import CrossEntropy, Mlp, Scheme, Table
 from diamond.runtime.data import DataError, open_data
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.session import open_session
 
 XY = [[1, 0], [2, 1], [3, 0]]

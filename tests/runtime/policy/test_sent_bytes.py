@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from diamond.dsl.load import load_scheme
-from diamond.runtime.training.sent_bytes import make_byte_counter
+from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.training.session import open_session
 
 EXAMPLES = Path(__file__).parents[3] / "examples"

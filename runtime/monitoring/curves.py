@@ -13,7 +13,9 @@ from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.tree import Block, Setting
 from diamond.dsl.vocabulary.evaluation import Best
 from diamond.runtime.failures import SetupError
-from diamond.runtime.run_layout import RunDirectory
+from diamond.runtime.monitoring.status import read_run_info
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.untrusted_json import check_type
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import (
     Record,
@@ -22,8 +24,6 @@ from diamond.runtime.training.metrics import (
     is_saved,
     read_records,
 )
-from diamond.runtime.training.status import read_run_info
-from diamond.runtime.untrusted_json import check_type
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from rich.progress import BarColumn, ProgressColumn, SpinnerColumn, Task, TextCo
 from rich.table import Column
 from rich.text import Text
 
-from diamond.runtime.progress import (
+from diamond.runtime.console.progress import (
     UNKNOWN_WORK,
     ExampleWork,
     Progress,

@@ -23,7 +23,7 @@ from diamond.runtime.policy.evaluations import (
     count_averages,
 )
 from diamond.runtime.policy.ledger import Ledger
-from diamond.runtime.training.sent_bytes import make_byte_counter
+from diamond.runtime.policy.sent_bytes import make_byte_counter
 
 
 @dataclass

@@ -16,9 +16,9 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, Formatter, FuncFormatter
 
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.runtime.console.progress import format_duration
 from diamond.runtime.failures import SetupError, format_reason
-from diamond.runtime.progress import format_duration
-from diamond.runtime.training.curves import Curve, Point, read_curve
+from diamond.runtime.monitoring.curves import Curve, Point, read_curve
 
 # A plot axis becomes logarithmic when its values differ by at least this factor.
 LOG_SCALE_RATIO = 10.0

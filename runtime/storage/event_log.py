@@ -14,9 +14,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from diamond.runtime import files
-from diamond.runtime.run_layout import EVENTS_FILE
-from diamond.runtime.untrusted_json import parse_json, to_json_line
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import EVENTS_FILE
+from diamond.runtime.storage.untrusted_json import parse_json, to_json_line
 
 Event = dict[str, Any]
 

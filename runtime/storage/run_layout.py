@@ -25,10 +25,10 @@ from typing import Any
 
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.evaluation import Patience
-from diamond.runtime import files
 from diamond.runtime.failures import wrap_os_errors
-from diamond.runtime.untrusted_json import check_type, parse_json
-from diamond.runtime.visibility import refresh
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.storage.visibility import refresh
 
 CRASH_FILE = "crash.json"
 EVENTS_FILE = "events.jsonl"

@@ -16,11 +16,11 @@ import pytest
 from packaging.requirements import Requirement
 
 import diamond
-from diamond.runtime import libraries
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.system import libraries
 
-ROOT = Path(__file__).parent.parent.parent
+ROOT = Path(__file__).parents[3]
 DIAMONDC = ("-m", "diamond.runtime.cli")
 SCHEME = """\
 model mlp { width = 8 }

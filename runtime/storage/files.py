@@ -23,9 +23,9 @@ from pathlib import Path, PurePosixPath
 from typing import BinaryIO
 
 from diamond.dsl.diagnostics.source import is_url
-from diamond.runtime.background import repeat_in_background
 from diamond.runtime.failures import SetupError
-from diamond.runtime.visibility import RETRY_SECONDS, refresh
+from diamond.runtime.storage.visibility import RETRY_SECONDS, refresh
+from diamond.runtime.system.background import repeat_in_background
 
 PARTIAL_SUFFIX = ".partial"  # Marks a file that `open_atomic` has not renamed yet.
 CLAIM_SUFFIX = ".diamond-lock"  # Marks a file that exists only during `hold_claim`.

@@ -3,9 +3,9 @@ import time
 
 import pytest
 
-from diamond.runtime import progress
-from diamond.runtime.progress import ProgressLines, StatusLine, format_duration
-from diamond.runtime.progress_bar import ProgressBar, open_progress
+from diamond.runtime.console import progress
+from diamond.runtime.console.progress import ProgressLines, StatusLine, format_duration
+from diamond.runtime.console.progress_bar import ProgressBar, open_progress
 
 
 class Terminal(io.StringIO):

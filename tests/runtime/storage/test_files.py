@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime import files
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json
 
 REFUSED = r"regular file|directory"
 ODD: dict[str, object] = {

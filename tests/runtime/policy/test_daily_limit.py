@@ -6,8 +6,8 @@ import pytest
 
 from diamond.runtime.failures import SetupError
 from diamond.runtime.policy import ledger
+from diamond.runtime.policy.daily_limit import DailyLimit
 from diamond.runtime.policy.ledger import DAY_SECONDS
-from diamond.runtime.training.daily_limit import DailyLimit
 
 EVERY, SIZE = 5, 100
 

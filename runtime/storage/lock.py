@@ -19,10 +19,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime import files
-from diamond.runtime.background import repeat_in_background
 from diamond.runtime.failures import SetupError
-from diamond.runtime.untrusted_json import parse_json
+from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.system.background import repeat_in_background
 
 RUN_LOCK = "run.lock"
 # Held by `diamondc launch` from its first restart onwards, so that `diamondc status`

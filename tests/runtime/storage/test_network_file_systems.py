@@ -17,15 +17,15 @@ from orbax.checkpoint._src.serialization import tensorstore_utils
 from PIL import Image
 
 from diamond.dsl.vocabulary import Images
-from diamond.runtime import files
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
 from diamond.runtime.cli.process import ProcessOptions
 from diamond.runtime.cli.run import run as run_command
 from diamond.runtime.data import open_data
 from diamond.runtime.data.paths import find_files, make_cache_dir
 from diamond.runtime.failures import SetupError
-from diamond.runtime.lock import hold_lock
-from diamond.runtime.training.daily_limit import DailyLimit
+from diamond.runtime.policy.daily_limit import DailyLimit
+from diamond.runtime.storage import files
+from diamond.runtime.storage.lock import hold_lock
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 
@@ -35,7 +35,8 @@ ELSEWHERE = "00000000-1-00000000"
 KILLED = """
 import os, sys
 from pathlib import Path
-from diamond.runtime import files, lock
+from diamond.runtime.storage import files
+from diamond.runtime.storage import lock
 os.fsync = lambda _: None
 folder = Path(sys.argv[1])
 with lock.hold_lock(folder), files.lock_directory(folder):

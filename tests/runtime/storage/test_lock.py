@@ -9,14 +9,14 @@ import time
 
 import pytest
 
-from diamond.runtime import files
 from diamond.runtime.failures import SetupError
-from diamond.runtime.lock import LEASE_SECONDS, hold_lock
+from diamond.runtime.storage import files
+from diamond.runtime.storage.lock import LEASE_SECONDS, hold_lock
 
 HOLD = """
 import sys, time
 from pathlib import Path
-from diamond.runtime.lock import hold_lock
+from diamond.runtime.storage.lock import hold_lock
 with hold_lock(Path(sys.argv[1])):
     print("held", flush=True)
     time.sleep(60)

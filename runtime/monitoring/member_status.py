@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from diamond.runtime.event_log import iter_events
+from diamond.runtime.storage.event_log import iter_events
 
 _EVENTS = ("started", "begun", "joined", "lost", "saved")
 

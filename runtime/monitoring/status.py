@@ -15,12 +15,13 @@ from pathlib import Path
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
-from diamond.runtime import files
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.lock import RESTART_LOCK, find_owner
-from diamond.runtime.run_layout import RUN_INFO_FILE, RunDirectory
+from diamond.runtime.monitoring.member_status import MemberStatus, read_members
+from diamond.runtime.storage import files
+from diamond.runtime.storage.lock import RESTART_LOCK, find_owner
+from diamond.runtime.storage.run_layout import RUN_INFO_FILE, RunDirectory
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.training.evaluations import should_stop_early
-from diamond.runtime.training.member_status import MemberStatus, read_members
 from diamond.runtime.training.metrics import (
     Record,
     extract_evaluations,
@@ -28,7 +29,6 @@ from diamond.runtime.training.metrics import (
     is_number,
     read_records,
 )
-from diamond.runtime.untrusted_json import check_type, parse_json
 
 MAX_RUN_INFO_BYTES = 2**16
 MAX_MEMBERS = 2**16

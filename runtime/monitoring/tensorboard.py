@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from diamond.runtime.failures import SetupError
-from diamond.runtime.files import to_local_path
+from diamond.runtime.storage.files import to_local_path
 from diamond.runtime.training.metrics import MetricsCallback
 
 
