@@ -1,9 +1,9 @@
 """The row types of the vocabulary's registry (see `tables`).
 
 A row binds a name in the language, such as `int8`, to the dataclass that holds its
-arguments (a term). Rows for codecs and consistency rules also declare capabilities.
-The compatibility checks use these flags rather than naming algorithms, so they cover a
-new algorithm as soon as it has a row.
+arguments (a term). Rows for models, codecs and consistency rules also declare
+capabilities. The compatibility checks use these flags rather than naming algorithms, so
+they cover a new algorithm as soon as it has a row.
 """
 
 from typing import Literal
@@ -26,6 +26,34 @@ class TermEntry:
     term: type
     is_implemented: bool = True
     cites: tuple[str, ...] = ()
+
+
+@record
+class Regime:
+    """What a way of learning needs of the devices, the data and the logs.
+
+    Attributes:
+        precision: The precision that it trains in, or None for the scheme's.
+        is_on_host: Its arrays stay on the CPU, whichever accelerators there are.
+        step_reads_all_rows: A step is a pass over all training rows, and not a batch.
+        has_gradients: The model is a module that is differentiated and optimized.
+    """
+
+    precision: str | None = None
+    is_on_host: bool = False
+    step_reads_all_rows: bool = False
+    has_gradients: bool = True
+
+
+# Not every accelerator could add the sums in fp64.
+BY_SUMS = Regime("fp64", is_on_host=True, step_reads_all_rows=True, has_gradients=False)
+
+
+@record
+class ModelEntry(TermEntry):
+    """Registers a built-in model and the way in which it learns."""
+
+    regime: Regime = Regime()
 
 
 @record

@@ -25,21 +25,21 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary import compression as codecs
 from diamond.dsl.vocabulary.arguments import Field, find_field
-from diamond.dsl.vocabulary.entries import CodecEntry, RuleEntry
+from diamond.dsl.vocabulary.entries import BY_SUMS, CodecEntry, ModelEntry, RuleEntry
 from diamond.dsl.vocabulary.entries import TermEntry as TermEntry
 from diamond.dsl.vocabulary.hardware import Hosts
 
 MODELS = (
-    TermEntry("mlp", models.Mlp),
-    TermEntry("convnet", models.ConvNet),
-    TermEntry("resnet", models.ResNet),
-    TermEntry("transformer", models.Transformer),
-    TermEntry("linear", sums.Linear),
-    TermEntry("logistic", sums.Logistic),
-    TermEntry("kmeans", sums.KMeans),
-    TermEntry("components", sums.Components),
-    TermEntry("factors", sums.Factors),
-    TermEntry("clicks", models.Clicks, cites=("naumov2019deep",)),
+    ModelEntry("mlp", models.Mlp),
+    ModelEntry("convnet", models.ConvNet),
+    ModelEntry("resnet", models.ResNet),
+    ModelEntry("transformer", models.Transformer),
+    ModelEntry("linear", sums.Linear, regime=BY_SUMS),
+    ModelEntry("logistic", sums.Logistic, regime=BY_SUMS),
+    ModelEntry("kmeans", sums.KMeans, regime=BY_SUMS),
+    ModelEntry("components", sums.Components, regime=BY_SUMS),
+    ModelEntry("factors", sums.Factors, regime=BY_SUMS),
+    ModelEntry("clicks", models.Clicks, cites=("naumov2019deep",)),
 )
 ROPE_SCALING = (
     TermEntry("linear", models.LinearScaling, cites=("chen2023extending",)),
