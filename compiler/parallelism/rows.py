@@ -41,6 +41,10 @@ from diamond.dsl.vocabulary import Rows
 ROUTES = "diamond.routes"
 
 
+class RowError(ValueError):
+    """Examples look up a row that does not exist, or more than a message holds."""
+
+
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class RowSubset:
@@ -123,11 +127,21 @@ def _list_lengths(tables: Sequence[TableSpec], size: int) -> list[int]:
     return [n for t in tables for n in (size * t.capacity, size * t.capacity, t.owned)]
 
 
+def check_row_numbers(ids: NDArray[np.integer], path: str, num_rows: int) -> None:
+    """Raises `RowError` for a missing row. Negative numbers have wrapped once."""
+    if ids.size and (ids.min() < 0 or ids.max() >= num_rows):
+        row = ids.max() if ids.max() >= num_rows else ids.min() - num_rows
+        raise RowError(
+            f"the batch looks up row {row:,} of `{path}`, which has {num_rows:,} "
+            "rows: enlarge the table, or take the numbers modulo its length"
+        )
+
+
 def route_rows(ids: NDArray[np.integer], table: TableSpec) -> Routes:
     """Routes the look-ups `[devices, look-ups]` of a step, on the host.
 
     Raises:
-        ValueError: If a row does not exist, or the capacity is too small.
+        RowError: If a row does not exist, or the capacity is too small.
 
     Example:
         >>> table = TableSpec("t", leaf=0, rows=8, lookups=3, capacity=2, owned=3)
@@ -137,18 +151,13 @@ def route_rows(ids: NDArray[np.integer], table: TableSpec) -> Routes:
     """
     size, num_rows, capacity = len(ids), table.rows, table.capacity
     shard = num_rows // size
-    if ids.min() < 0 or ids.max() >= num_rows:
-        row = ids.max() if ids.max() >= num_rows else ids.min() - num_rows
-        raise ValueError(
-            f"the batch looks up row {row:,} of `{table.path}`, which has {num_rows:,} "
-            "rows: enlarge the table, or take the numbers modulo its length"
-        )
+    check_row_numbers(ids, table.path, num_rows)
     # One sort orders the requests by device, then by owner, then by row.
     dtype: Any = np.int32 if size * num_rows < 2**31 else np.int64  # To sort faster.
     requests = _sort_distinct(ids + np.arange(size, dtype=dtype)[:, None] * num_rows)
     pair, column = _deal(requests, shard, size * size)
     if (needed := int(column.max()) + 1) > capacity:
-        raise ValueError(
+        raise RowError(
             f"a device looks up {needed:,} distinct rows of `{table.path}` at one "
             f"owner, but a message holds {capacity:,}: raise `capacity` of `rows` to "
             f"{-(-100 * needed // table.lookups)} % and a margin for other batches, or "

@@ -30,7 +30,7 @@ def place_tables(plan: Plan, task: Task, batch_shard: BatchShapes) -> Plan:
             "suits an optimizer from Python: name `sgd`, `adagrad` or `adam` in the "
             "scheme's `train`"
         )
-    paths = select_tables(task, axis.strategy)
+    paths = select_tables(task.tables, axis.strategy)
     microbatch = {
         name: jax.ShapeDtypeStruct(
             (x.shape[0] // plan.accumulate, *x.shape[1:]), x.dtype

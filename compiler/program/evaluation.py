@@ -100,8 +100,11 @@ def _measure_examples(
             shardings = dict.fromkeys(shapes, replicated)
         else:
             batch = {name: pad_examples(x, batch_size) for name, x in batch.items()}
-        values = executables.measure(params, put_batch(batch, shapes, shardings))
-        chunks.append(jax.tree.map(np.asarray, values))
+        arrays = put_batch(batch, shapes, shardings)
+        executables.check_examples(
+            {name: np.asarray(batch[name], x.dtype) for name, x in shapes.items()}
+        )
+        chunks.append(jax.tree.map(np.asarray, executables.measure(params, arrays)))
     metrics: dict[str, Any] = jax.tree.map(
         lambda *values: np.concatenate(values)[:num_examples], *chunks
     )

@@ -49,6 +49,7 @@ class Executables:
         batch_shardings: Sharding of each array in a training batch.
         eval_shardings: Sharding of each array in an evaluation batch.
         measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
+        check_examples: Raises if the model cannot evaluate a batch of host arrays.
         frozen: The parameters that no step changes, donates or copies.
         average: Maintains a running average of the parameters. None if not configured.
         loss_periods: Follows the loss for `by_loss`. None without that rule.
@@ -96,6 +97,7 @@ class Executables:
         self.loss_periods = make_loss_periods(plan, mesh, specs.metrics)
         measure = self._consolidation.accept_dims(make_measure(plan.axes, task))
         self.measure = jax.jit(measure, out_shardings=replicated)
+        self.check_examples: Callable[[Any], object] = lambda batch: None
         self.population = find_population_axis(plan.axes)
 
     @pause_collector()

@@ -310,7 +310,7 @@ class Program:
 
         Raises:
             ValueError: If the arrays are empty, differ in length, or have examples of
-                other shapes than a batch.
+                other shapes than a batch. Under `rows`, also if one exceeds a table.
         """
         return self.evaluate_parts(state, data, ())[0]
 

@@ -32,10 +32,11 @@ from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.executables import Executables, add_shardings, ignores_key
 from diamond.compiler.program.huge_pages import use_huge_pages
 from diamond.compiler.step.context import StepFn
-from diamond.compiler.step.lookups import find_lookups
+from diamond.compiler.step.lookups import find_host, find_lookups, make_task_finder
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
+from diamond.dsl.vocabulary import Rows
 
 Arrays = list[Any]  # Each table and each array of its optimizer state, in leaf order.
 # More than the batches that the training loop prepares ahead.
@@ -50,7 +51,7 @@ class RowExecutables(Executables):
     ) -> None:
         super().__init__(plan, task, mesh, batch_shapes)
         axis = find_rows_axis(plan.axes)
-        assert axis is not None
+        assert axis is not None and isinstance(axis.strategy, Rows)
         self._tables, self._size = plan.tables, axis.size
         self._by_rows = NamedSharding(mesh, PartitionSpec(axis.name))
         state = self._single_mesh_arrays
@@ -72,6 +73,7 @@ class RowExecutables(Executables):
             return [x.reshape(axis.size, -1) for x in ids]
 
         self._find_ids = jax.jit(find_ids)
+        self.check_examples = make_task_finder(task, axis.strategy, evaluates=True)
         self._has_run = False
 
     def _select(self, arrays: StateArrays) -> Arrays:
@@ -105,7 +107,7 @@ class RowExecutables(Executables):
         given: Arrays = [None] * len(shardings)
         if ignores_key(lowering.init_params, key):
             # A module's own tables. An executable would keep them as its constants.
-            with jax.default_device(_find_host()):
+            with jax.default_device(find_host()):
                 leaves = jax.tree.leaves(lowering.init_params(key))
             for index, position in enumerate(sorted(t.leaf for t in self._tables)):
                 x = np.array(leaves[position])
@@ -126,12 +128,11 @@ class RowExecutables(Executables):
         """Finds the rows of a global batch, and where each has to go.
 
         Raises:
-            ValueError: If a row does not exist, or a message has no room for it.
+            RowError: If a row does not exist, or a message has no room for it.
         """
         shapes = self.batch_shapes
         arrays = {name: np.asarray(batch[name], x.dtype) for name, x in shapes.items()}
-        # On an accelerator, this would wait for the steps that are under way.
-        with jax.default_device(_find_host()):
+        with jax.default_device(find_host()):
             lookups = self._find_ids(arrays)
         pairs = zip(lookups, self._tables, strict=True)
         routes = np.hstack(
@@ -212,7 +213,7 @@ class HostRowExecutables(RowExecutables):
                 "`store = host` keeps a table in the memory of one process, but the "
                 "mesh spans several: use `store = device`, or one process"
             )
-        self._host = NamedSharding(Mesh([_find_host()], ("host",)), PartitionSpec())
+        self._host = NamedSharding(Mesh([find_host()], ("host",)), PartitionSpec())
         self._upcoming: deque[jax.Array] = deque(maxlen=_MAX_UPCOMING)
         self._ahead: _Ahead | None = None
         self._take = jax.jit(_take_rows)
@@ -330,16 +331,6 @@ def _refresh_rows(
 
 def _refer_to(references: Sequence[weakref.ref[jax.Array]], arrays: Arrays) -> bool:
     return all(ref() is x for ref, x in zip(references, arrays, strict=True))
-
-
-def _find_host() -> jax.Device:
-    try:
-        return jax.local_devices(backend="cpu")[0]
-    except RuntimeError as error:
-        raise ValueError(
-            "`rows` finds the rows of a batch on the host, but JAX has no CPU: add "
-            "`cpu` to JAX_PLATFORMS, as in `cuda,cpu`"
-        ) from error
 
 
 def choose_executables(plan: Plan) -> type[Executables]:

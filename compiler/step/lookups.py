@@ -1,6 +1,7 @@
 """Finds the rows that a loss looks up, without running the model or having a table."""
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -11,28 +12,31 @@ from jax.extend.core import Jaxpr, get_opaque_trace_state
 
 from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs
 from diamond.compiler.parallelism.model_axes import UNSHARDED
-from diamond.compiler.parallelism.rows import RowSubset
+from diamond.compiler.parallelism.rows import RowSubset, check_row_numbers
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, BatchShapes, Params, Task
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import Rows
 
+Apply = Callable[[Params, Any], Any]
+RowFinder = Callable[[Any], dict[str, np.ndarray]]
 
-def select_tables(task: Task, strategy: Rows) -> list[str]:
+
+def select_tables(tables: Sequence[str], strategy: Rows) -> list[str]:
     """Returns the paths of the tables that go by rows.
 
     Raises:
         ValueError: If there is none, or a pattern of `exclude` matches no table.
     """
-    paths = list(task.tables)
+    paths = list(tables)
     for pattern in strategy.exclude if paths else ():
-        if not any(fnmatchcase(path, pattern) for path in task.tables):
+        if not any(fnmatchcase(path, pattern) for path in tables):
             raise ValueError(
                 f'"{pattern}" in `exclude` of `rows` matches no table: the model has '
-                f"{join_words(task.tables, 'and')}"
+                f"{join_words(tables, 'and')}"
             )
         paths = [path for path in paths if not fnmatchcase(path, pattern)]
     if not paths:
-        reason = "all are excluded" if task.tables else "the model has no `nnx.Embed`"
+        reason = "all are excluded" if tables else "the model has no `nnx.Embed`"
         raise ValueError(
             f"`rows` deals out tables, but {reason}: use replicas or `zero`"
         )
@@ -44,15 +48,65 @@ def find_lookups(task: Task, paths: Sequence[str], batch: Batch) -> list[jax.Arr
 
     Call it under `jit`, which drops all that `count_lookups` has shown to be unused.
     """
-    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), task.abstract_params())
-    return _record_lookups(task, paths, zeros, zeros, batch)[1]
+    zeros = _make_zeros(task.abstract_params())
+    return _record_lookups(_get_loss(task), paths, zeros, zeros, batch)[1]
 
 
-def find_rows(task: Task, strategy: Rows, batch: Batch) -> dict[str, jax.Array]:
-    """Like `find_lookups`, by path. It first refuses whatever a program would."""
-    paths = select_tables(task, strategy)
-    count_lookups(task, paths, jax.eval_shape(dict, batch))
-    return dict(zip(paths, find_lookups(task, paths, batch), strict=True))
+def make_row_finder(
+    apply: Apply, params: Params, paths: Sequence[str], *, is_strict: bool = False
+) -> RowFinder:
+    """Returns a host function from inputs to the rows that they look up, by table.
+
+    It raises `RowError` for a row that does not exist, where Flax would give NaN.
+
+    Args:
+        apply: Any function `(params, inputs)` of the model.
+        params: Only their shapes are read.
+        paths: The result of `select_tables`.
+        is_strict: Whether to refuse look-ups that cannot be foreseen, or to omit them.
+    """
+    shapes = jax.eval_shape(lambda tree: tree, params)
+    tables = dict(zip(_list_paths(shapes), jax.tree.leaves(shapes), strict=True))
+
+    @jax.jit
+    def find_ids(inputs: Any) -> list[jax.Array]:
+        zeros = _make_zeros(shapes)
+        return _record_lookups(apply, paths, zeros, zeros, inputs, is_strict)[1]
+
+    def find_rows(inputs: Any) -> dict[str, np.ndarray]:
+        with jax.default_device(find_host()):
+            rows = dict(zip(paths, map(np.asarray, find_ids(inputs)), strict=True))
+        for path, ids in rows.items():
+            check_row_numbers(ids, path, tables[path].shape[0])
+        return rows
+
+    return find_rows
+
+
+def make_task_finder(task: Task, strategy: Rows, *, evaluates: bool) -> RowFinder:
+    """Like `make_row_finder`, for the batches of evaluations or of training."""
+    paths = select_tables(task.tables, strategy)
+
+    def apply(params: Params, batch: Batch) -> None:
+        if not evaluates:  # This refuses whatever a program would.
+            count_lookups(task, paths, jax.eval_shape(dict, batch))
+        _get_loss(task)(params, batch)
+        if evaluates and task.score is not None:  # A `forward` may read other rows.
+            task.measure(params, batch)
+
+    params = task.abstract_params()
+    return make_row_finder(apply, params, paths, is_strict=not evaluates)
+
+
+def find_host() -> jax.Device:
+    """Returns the CPU. An accelerator would first finish the steps under way."""
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError as error:
+        raise ValueError(
+            "`rows` finds the rows of a batch on the host, but JAX has no CPU: add "
+            "`cpu` to JAX_PLATFORMS, as in `cuda,cpu`"
+        ) from error
 
 
 def count_lookups(task: Task, paths: Sequence[str], shapes: BatchShapes) -> list[int]:
@@ -64,7 +118,8 @@ def count_lookups(task: Task, paths: Sequence[str], shapes: BatchShapes) -> list
     params = task.abstract_params()
     names = _list_paths(params)
     traced, (_, lookups) = jax.make_jaxpr(
-        lambda *arrays: _record_lookups(task, paths, *arrays), return_shape=True
+        lambda *arrays: _record_lookups(_get_loss(task), paths, *arrays),
+        return_shape=True,
     )(params, params, dict(shapes))
     num_outputs = len(traced.jaxpr.outvars)
     _, is_read = dce_jaxpr(traced.jaxpr, [True] * num_outputs)
@@ -114,7 +169,12 @@ def _draws(jaxpr: Jaxpr) -> bool:
 
 
 def _record_lookups(
-    task: Task, paths: Sequence[str], params: Params, answers: Params, batch: Batch
+    apply: Apply,
+    paths: Sequence[str],
+    params: Params,
+    answers: Params,
+    batch: Any,
+    is_strict: bool = True,
 ) -> tuple[Any, list[jax.Array]]:
     """Returns the loss and the look-ups, which get the first row of `answers`.
 
@@ -128,10 +188,11 @@ def _record_lookups(
     trace_state = get_opaque_trace_state(convention="nnx")
 
     def record(path: str, ids: jax.Array) -> jax.Array:
-        if get_opaque_trace_state(convention="nnx") != trace_state:
+        if get_opaque_trace_state(convention="nnx") == trace_state:
+            lookups[path].append(ids.ravel())
+        elif is_strict:
             problem = "`vmap`, `scan`, `jit` or `remat` hides the look-ups in"
             raise ValueError(_advise(path, problem, "look the rows up outside it, or "))
-        lookups[path].append(ids.ravel())
         row: jax.Array = tables[path][0]
         return jnp.broadcast_to(row, ids.shape + row.shape)
 
@@ -139,8 +200,20 @@ def _record_lookups(
         table = leaves[names.index(path)]
         subset = RowSubset(table, jnp.zeros(0, int), path, len(table), record)
         leaves[names.index(path)] = subset
-    loss = (task.loss_and_aux or task.loss)(jax.tree.unflatten(treedef, leaves), batch)
+    loss = None
+    # Outside training a whole table may be read, which a `RowSubset` fails in any way.
+    # The look-ups up to there are known, and a true error recurs with the real table.
+    with contextlib.nullcontext() if is_strict else contextlib.suppress(Exception):
+        loss = apply(jax.tree.unflatten(treedef, leaves), batch)
     return loss, [jnp.concatenate(lookups[path]) for path in paths]
+
+
+def _get_loss(task: Task) -> Apply:
+    return task.loss_and_aux or task.loss
+
+
+def _make_zeros(shapes: Params) -> Params:
+    return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
 
 
 def _advise(path: str, problem: str, remedy: str = "") -> str:

@@ -196,8 +196,7 @@ class Task(NamedTuple):
         learning_rate: The schedule of `optimizer`, if an adaptive period follows it.
         tables: The paths of the embedding tables. In place of each, the losses accept
             a `RowSubset`.
-        find_rows: Maps the task, its `Rows` and a batch to the rows that the loss looks
-            up, by table.
+        row_finder: `make_task_finder`, for an engine that must not import the compiler.
         named_optimizer: Builds `optimizer` anew for a layout of shards, or None, with
             some of its numbers replaced. None if the optimizer comes from Python.
     """
@@ -235,7 +234,7 @@ class Task(NamedTuple):
     learning_rate: optax.Schedule | None = None
     tables: tuple[str, ...] = ()
     named_optimizer: Callable[..., optax.GradientTransformation] | None = None
-    find_rows: Callable[..., dict[str, jax.Array]] | None = None
+    row_finder: Callable[..., Callable[[Any], dict[str, Any]]] | None = None
 
     @property
     def gathers_batch(self) -> bool:

@@ -43,7 +43,7 @@ from diamond.runtime.reference.model_variables import (
     exchange_variables,
     merge_trees,
 )
-from diamond.runtime.reference.rows import make_row_restorer
+from diamond.runtime.reference.rows import make_row_finder, make_row_restorer
 from diamond.runtime.reference.shards import make_replica_sharding
 from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.reference.timeline import make_replica_axes
@@ -93,6 +93,7 @@ class ReferenceEngine:
         self.axis_sizes = tuple(axis.size for axis in self.axes)
         self.num_members = math.prod(self.axis_sizes)
         self._restore_rows = make_row_restorer(scheme, task)
+        self._check_rows = make_row_finder(scheme, task, evaluates=True)
         axis = next((a for a in self.axes if a.has_separate_models), None)
         self.ensemble_axis = None if axis is None or axis.is_population else axis
         self.num_models = axis.size if axis else 1
@@ -232,6 +233,7 @@ class ReferenceEngine:
         self, state: ReferenceState, batch: Batch, parts: Sequence[Any]
     ) -> list[dict[str, float]]:
         """Returns the metrics of `batch`, then of each subset indexed by `parts`."""
+        self._check_rows(dict(batch))
         if self.ensemble_axis is None:
             measure = jax_ops.cached_jit(self.task.measure)
             return self._report(measure(self.params(state), dict(batch)), batch, parts)
@@ -244,6 +246,7 @@ class ReferenceEngine:
         self, state: ReferenceState, batch: Batch
     ) -> list[dict[str, float]]:
         """Returns the metrics of each member of a population."""
+        self._check_rows(dict(batch))
         measure = jax_ops.cached_jit(self.task.measure)
         outputs = (measure(model, dict(batch)) for model in self.models(state))
         return [

@@ -22,14 +22,23 @@ from diamond.runtime.reference.state import ReferenceState
 Restore = Callable[[ReferenceState, ReferenceState, Batch], ReferenceState]
 
 
-def make_row_restorer(scheme: Scheme, task: Task) -> Restore:
-    """Returns `(old state, new state, batch) -> new state, with untouched rows old`."""
+def make_row_finder(
+    scheme: Scheme, task: Task, *, evaluates: bool
+) -> Callable[[Batch], dict[str, Any]]:
+    """Returns `batch -> rows by table`, which raises if a row does not exist."""
     strategy = find_strategy(scheme, Rows)
     if strategy is None:
-        return lambda old, new, batch: new
-    if task.find_rows is None:
+        return lambda batch: {}
+    if task.row_finder is None:
         raise ValueError("`rows` deals out tables, but the model has no `nnx.Embed`")
-    find_rows = jax.jit(functools.partial(task.find_rows, task, strategy))
+    return task.row_finder(task, strategy, evaluates=evaluates)
+
+
+def make_row_restorer(scheme: Scheme, task: Task) -> Restore:
+    """Returns `(old state, new state, batch) -> new state, with untouched rows old`."""
+    if find_strategy(scheme, Rows) is None:
+        return lambda old, new, batch: new
+    find_rows = make_row_finder(scheme, task, evaluates=False)
     num_parts = count_devices(scheme, Rows) * scheme.train.accumulate
 
     def restore(

@@ -16,7 +16,7 @@ import optax
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
-from diamond.compiler.step.lookups import find_rows
+from diamond.compiler.step.lookups import make_task_finder
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import (
     PREDICTED,
@@ -136,7 +136,7 @@ def build_task(
         task = task._replace(mask_trained=mask_adapters)
     return task._replace(
         tables=model.tables,
-        find_rows=find_rows,
+        row_finder=make_task_finder,
         user_optimizer=optimizer,
         is_optimizer_named=is_optimizer_named,
         sharded_optimizer=build_named if joins_shards else None,

@@ -13,6 +13,7 @@ from flax import nnx
 import diamond
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.transfers import count_transfers
+from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan.text import format_plan, parse_plan
 from diamond.compiler.program.explain import count_dense_bytes
 from diamond.runtime.reference import ReferenceEngine
@@ -160,11 +161,44 @@ def test_an_overflow_is_an_error_that_names_the_capacity() -> None:
     batch = batch_at(0) | {"x": x}  # Each device wants 12 rows, for 24 look-ups.
     build(make_scheme(capacity=0.5)).shard(batch)
     program = build(make_scheme(capacity=0.45, exclude=("users/*",)))
-    with pytest.raises(ValueError, match=r"12 distinct rows .* holds 11: .* to 50 %"):
+    with pytest.raises(RowError, match=r"12 distinct rows .* holds 11: .* to 50 %"):
         program.shard(batch)
     for row in (ROWS, -ROWS - 1):
-        with pytest.raises(ValueError, match=f"row {row} of `items/embedding`"):
+        with pytest.raises(RowError, match=f"row {row} of `items/embedding`"):
             program.shard(batch | {"x": np.full_like(x, row)})
+
+
+@pytest.mark.fast_cases("host", "reference")
+@pytest.mark.parametrize("kind", ["device", "host", "reference"])
+def test_an_evaluation_names_a_row_beyond_the_table(kind) -> None:
+    scheme = make_scheme(store="host" if kind == "host" else "device")
+    engine = build(scheme)
+    if kind == "reference":
+        engine = ReferenceEngine(scheme, engine.task)
+    state = engine.init(jax.random.key(0))
+    data = {name: np.concatenate([x, x[:3]]) for name, x in batch_at(0).items()}
+    data["x"][-1, 2] = -ROWS
+    assert np.isfinite(engine.evaluate(state, data)["loss"])
+    for row in (ROWS, -ROWS - 1):
+        data["x"][-1, 2] = row
+        for use in (engine.evaluate, engine.evaluate_members):
+            with pytest.raises(RowError, match=f"row {row} of `items/embedding`"):
+                use(state, data)
+    with pytest.raises(RowError, match=f"row {row} of `items/embedding`"):
+        engine.step(state, {name: x[-BATCH:] for name, x in data.items()})
+
+
+@pytest.mark.slow
+def test_an_evaluation_checks_the_rows_that_only_a_metric_reads() -> None:
+    def score_items(model, batch):  # Unlike the loss, it may read a whole table.
+        return model.items.attend(model.items(batch["y"]))
+
+    metrics = {"top": lambda outputs, batch: outputs.max()}
+    program = build(make_scheme(), loss=_weigh, forward=score_items, metrics=metrics)
+    state = program.init(jax.random.key(0))
+    assert np.isfinite(program.evaluate(state, batch_at(0))["top"])
+    with pytest.raises(RowError, match=f"row {ROWS} of `items/embedding`"):
+        program.evaluate(state, batch_at(0) | {"y": np.full(BATCH, ROWS)})
 
 
 @pytest.mark.parametrize("store", ["device", "host"])
