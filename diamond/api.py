@@ -24,8 +24,8 @@ from diamond.compiler.step.batch_tree import flatten_batch, make_template
 from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
+from diamond.dsl.support import check_support, list_objections
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.roles import has_population
 from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
@@ -149,17 +149,11 @@ def compile(
     """
     root = to_local_path(root)
     _issue_warnings(verify_scheme(scheme))
-    if isinstance(model, Sums) or learns_by_sums(scheme.model):
-        raise ValueError(
-            "a step of learning by sums is a pass over the data, and no function of a "
-            "batch: use `diamond.run`"
-        )
-    if has_population(scheme):
-        warnings.warn(
-            "`Program.step` neither draws a population's numbers nor replaces its "
-            "members: train it with `diamond.run`",
-            stacklevel=2,
-        )
+    if isinstance(model, Sums):
+        scheme, model = name_user_sums(scheme, model), None
+    check_support(scheme, "compile", ValueError)
+    for warning in list_objections(scheme, "compile", warns=True):
+        warnings.warn(warning, stacklevel=2)
     read_batch: Callable[[], Mapping[str, Any]] | None
     if batch is not None:
         data, template = None, make_template(batch)

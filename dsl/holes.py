@@ -36,7 +36,6 @@ from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.syntax.parser import parse, parse_value
 from diamond.dsl.syntax.spans import replace_spans
-from diamond.dsl.vocabulary.models import Model
 from diamond.dsl.vocabulary.vary import Range, shorten_path
 
 
@@ -99,12 +98,6 @@ def check_fillable(source: Source, overrides: Sequence[str] = ()) -> None:
         ]
         if any(diagnostic.severity == "error" for diagnostic in rest):
             raise SchemeError(tuple(rest), source) from None
-
-
-def read_model(source: Source, overrides: Sequence[str] = ()) -> Model | None:
-    """Returns the model of a scheme that may have holes."""
-    parsed, _ = _parse_holes(source, tuple(overrides))
-    return read_unchecked(parsed.file)[0].model
 
 
 def load_varied(source: Source, overrides: Sequence[str] = ()) -> LoadResult:

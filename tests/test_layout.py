@@ -21,6 +21,7 @@ ROOMS = {
         "deprecated",
         "diagnostics",
         "vocabulary",
+        "support",
         "plugins",
         "syntax",
         "legality",

@@ -14,6 +14,7 @@ restart dumps, Future Generation Computer Systems, 2006.
 import math
 
 from diamond.compiler.cost.machine import Engine
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Coded, Scheme, list_phases, members
 
 
@@ -49,7 +50,8 @@ def has_members(scheme: Scheme) -> bool:
 
 def can_run_as_actors(scheme: Scheme) -> bool:
     """Whether `--engine actors` accepts the scheme with all of its members."""
-    return has_members(scheme) and not members.list_actor_problems(scheme)
+    is_supported = has_members(scheme) and not list_objections(scheme, "actors")
+    return is_supported and not any(members.find_server_problems(scheme))
 
 
 def count_steps_at_risk(scheme: Scheme, engine: Engine) -> int:

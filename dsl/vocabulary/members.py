@@ -21,18 +21,12 @@ from diamond.dsl.vocabulary.consistency import (
 from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
-from diamond.dsl.vocabulary.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import BLOCKWISE_CODECS
 
 # Rules under which the server applies each gradient on arrival, without averaging.
 STALE_RULES = (Asynchronous, StaleSynchronous, Hogwild)
-FIXED_ROUNDS = (
-    "a coordinator's rounds have a fixed length, so `adaptive` is only supported by "
-    "the mesh engine; remove it, or use `diamondc run`"
-)
 
 
 def find_outer_replicas(scheme: Scheme) -> Replicas:
@@ -90,28 +84,11 @@ def resize_members(scheme: Scheme, num_members: int) -> Scheme:
     return replace(scheme, mesh=mesh, data=data)
 
 
-def list_actor_problems(scheme: Scheme) -> list[str]:
-    """Returns what keeps a complete group of members from running as actors."""
-    problems = []
-    if learns_by_sums(scheme.model):
-        problems.append(
-            "learning by sums needs every member in every step, so actors gain "
-            "nothing; omit `--engine actors`"
-        )
-    if find_adaptive_period(scheme):
-        problems.append(FIXED_ROUNDS)
-    if scheme.train.offload != "none":
-        problems.append("`offload` is only supported by the mesh engine; remove it")
-    if scheme.policy:
-        problems.append("`policy` is only supported by the mesh engine; remove it")
-    if needs_server(find_outer_replicas(scheme)):
-        problems += _find_server_problems(scheme)
-    return problems
-
-
-def _find_server_problems(scheme: Scheme) -> Iterator[str]:
-    """Yields a message for each setting that the parameter server does not support."""
+def find_server_problems(scheme: Scheme) -> Iterator[str]:
+    """Yields a message for each setting that a scheme's server does not support."""
     outer = find_outer_replicas(scheme)
+    if not needs_server(outer):
+        return
     clauses = (outer.centralization, outer.consistency, outer.compression)
     centralization, consistency, compression = clauses
     server = f"the parameter server of `{outer.axis}`"

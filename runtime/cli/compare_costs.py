@@ -14,6 +14,7 @@ import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_table
+from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Link
 from diamond.runtime.cli.compare_variants import (
     Variant,
@@ -124,6 +125,7 @@ def _plan_variant(
     """Returns the plan, the compared axis and, given a `device`, its speeds."""
     # Load before the slow JAX import so that errors in the file appear immediately.
     scheme, source_map = variant.load(overrides, link)
+    check_support(scheme, "compare", InvalidSchemeError)
 
     import jax
 

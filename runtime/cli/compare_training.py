@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Link
 from diamond.runtime.cli.compare_variants import (
     Variant,
@@ -76,12 +77,12 @@ def compare_training(
     note_once = functools.cache(print_note)  # Data is opened for every candidate.
     trainer = Trainer(target, journal, note_once, hash_plugins(plugin_files))
     labels = _number_repeats(label_variants(variants))
-    entries = []
+    loaded, entries = [], []
     try:
-        loaded = [
-            {setting: variant.load(overrides, link, setting) for setting in settings}
-            for variant in variants
-        ]
+        for variant in variants:
+            loaded.append({s: variant.load(overrides, link, s) for s in settings})
+            for scheme, _ in loaded[-1].values():
+                check_support(scheme, "compare_to", InvalidSchemeError)
         # XLA fixes the number of devices when it starts. Smaller meshes take the first.
         sizes = [count_mesh_devices(s) for each in loaded for s, _ in each.values()]
         prepare_devices(max(sizes), precision="bf16")  # which sets no global flag

@@ -10,7 +10,7 @@ import click
 
 from diamond.dsl.vocabulary import Link, Scheme
 from diamond.runtime.cli.output import print_note
-from diamond.runtime.cli.scheme import load_scheme, refuse_sums
+from diamond.runtime.cli.scheme import load_scheme
 
 if TYPE_CHECKING:
     from diamond.dsl.load import SourceMap
@@ -33,7 +33,6 @@ class Variant(NamedTuple):
         scheme, source_map = load_scheme(
             self.file, (*overrides, *changes), quiet=bool(changes)
         )
-        refuse_sums(scheme.model, "compare")
         axis = find_compared_axis(scheme)
         if link is not None and axis is not None:
             other_links = [x for x in scheme.hardware if x.axis != axis]

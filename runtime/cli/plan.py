@@ -17,7 +17,6 @@ from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plot import require_matplotlib
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
-from diamond.runtime.cli.scheme import refuse_sums
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 if TYPE_CHECKING:
@@ -109,7 +108,6 @@ def plan(
     source, root = read_source(file), Path(file).parent
     # Before the slow import of JAX, so that errors in the file appear immediately.
     holes.check_fillable(source, overrides)
-    refuse_sums(holes.read_model(source, overrides), "plan")
     if write:
         holes.check_writable(source, overrides)
     if plot_path:

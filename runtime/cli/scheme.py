@@ -10,10 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
-from diamond.dsl.vocabulary import Policy, Scheme, term_name
-from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.cli.output import print_diagnostics
-from diamond.runtime.failures import InvalidSchemeError, SetupError
+from diamond.runtime.failures import SetupError
 
 if TYPE_CHECKING:
     from diamond.dsl.load import SourceMap
@@ -51,16 +50,6 @@ def load_scheme(
     if violations:
         raise SchemeError(violations, source)
     return scheme, source_map
-
-
-def refuse_sums(model: object, command: str) -> None:
-    """Raises `InvalidSchemeError` for a command that concerns gradient descent."""
-    if learns_by_sums(model):
-        raise InvalidSchemeError(
-            f"`diamondc {command}` weighs ways to exchange gradients, but "
-            f"`{term_name(model)}` learns by sums, exactly and in one way: see "
-            "what that sends with `diamondc explain`"
-        )
 
 
 def load_policy(file: str | None) -> Policy | None:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Best, Range
-from diamond.dsl.vocabulary.roles import has_population
 from diamond.dsl.vocabulary.vary import shorten_path
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
@@ -133,15 +133,8 @@ def sweep(
         domains = tuple(
             d for d in start.scheme.vary if shorten_path(d.path) not in fixed
         )
-        if has_population(start.scheme):
-            raise InvalidSchemeError(
-                f"the population of {file} searches within one run: use `diamondc run`"
-            )
-        if start.scheme.policy is not None:
-            raise InvalidSchemeError(
-                f"{file} has a `policy`, whose limits hold for one run and not for "
-                "many: remove it to search on data that one machine may hold"
-            )
+        if refusals := list_objections(start.scheme, "sweep"):
+            raise InvalidSchemeError("\n".join(f"{file}: {x}" for x in refusals))
         if not domains and len(files) == 1:
             raise InvalidSchemeError(
                 f"{file} has nothing to search: use `diamondc run`, or add a block "

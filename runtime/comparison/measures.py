@@ -12,11 +12,9 @@ from typing import Literal, NamedTuple
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.money import estimate_money
 from diamond.compiler.cost.step_time import estimate_step_time
-from diamond.compiler.parallelism.population import find_population_axis
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import verify_scheme
-from diamond.dsl.vocabulary import ByLoss
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.intervals import (
     Interval,
@@ -95,17 +93,6 @@ def measure_entries(
     entries: Sequence[Entry], trainer: Trainer, num_seeds: int
 ) -> list[Measures]:
     """Tunes and trains each entry, and judges it against the first."""
-    plans = [each.plan for entry in entries for each in entry.candidates.values()]
-    if any(find_population_axis(plan.axes) for plan in plans):
-        raise InvalidSchemeError(
-            "a population chooses its members by the held-out examples that would "
-            "measure it: use `diamondc run`, or compare without `--to`"
-        )
-    if any(isinstance(a.adaptive, ByLoss) for plan in plans for a in plan.agreements):
-        raise InvalidSchemeError(
-            "bytes and times are taken from the plan, which only bounds those of "
-            "`by_loss`: use `diamondc run`, whose log has what was sent, or `by_rate`"
-        )
     rows, times = zip(*(_measure(e, trainer, num_seeds) for e in entries), strict=True)
     first, judged = rows[0], [rows[0]]
     for row, seconds in zip(rows[1:], times[1:], strict=True):

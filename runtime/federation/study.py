@@ -18,9 +18,9 @@ from diamond.compiler.islands.island import Island, uses_outermost_axis
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.step.state import State
 from diamond.dsl.emit import emit_scheme
-from diamond.dsl.vocabulary import Scheme, Table, members
+from diamond.dsl.support import check_support
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.roles import (
-    find_adaptive_period,
     get_partition,
     replicas_agree_after,
 )
@@ -47,6 +47,7 @@ START_TOLERANCE = 1e-4
 
 def check_site_scheme(scheme: Scheme) -> None:
     """Raises `InvalidSchemeError` unless sites can train a valid scheme in rounds."""
+    check_support(scheme, "serve", InvalidSchemeError)
     if problems := list(_find_problems(scheme)):
         raise InvalidSchemeError("\n".join(problems))
 
@@ -58,23 +59,10 @@ def _find_problems(scheme: Scheme) -> Iterator[str]:
             "the outermost axis of the mesh must be that of two or more sites: write "
             "`mesh { site = 2 }` and `replicas over site { ... }`"
         )
-    elif members.needs_server(members.find_outer_replicas(scheme)):
-        yield (
-            "sites exchange in rounds, and not through a parameter server: use "
-            "`local`, with a `quorum` if some sites are slow"
-        )
-    if find_adaptive_period(scheme):
-        yield members.FIXED_ROUNDS
     if scheme.data is None:
         yield "the scheme has no `data` block"
-    if isinstance(scheme.data, Table) and scheme.data.key is not None:
-        yield "a table with a `key` needs `diamondc run`: its parties cannot be sites"
     if learns_by_sums(scheme.model) and get_partition(scheme) is None:
         yield "each site must add up rows of its own: add `partition = files` to `data`"
-    if scheme.train.offload != "none":
-        yield "remove `train.offload`: a site's step cannot be cut into turns"
-    if scheme.train.non_finite != "stop":
-        yield "remove `train.non_finite`: a site whose values are not finite is dropped"
 
 
 def count_bytes(layouts: Layouts) -> int:

@@ -9,10 +9,8 @@ checks this before it starts any process.
 
 from collections.abc import Iterator
 
-from diamond.dsl.vocabulary import (
-    Scheme,
-    members,
-)
+from diamond.dsl.support import check_support
+from diamond.dsl.vocabulary import Scheme, members
 from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.rounds.protocol import make_round_config
@@ -29,18 +27,18 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
     Raises:
         SetupError: If the scheme is unsupported, with one line per problem.
     """
+    check_support(scheme, "actors", SetupError)
     axis = scheme.mesh[0]
     if all(block.axis != axis.name for block in scheme.replicas):
         raise SetupError(
             f"--engine actors requires replicas on the outermost axis `{axis.name}`; "
             "move an axis with a `replicas` block to the front of the mesh"
         )
-    problems = members.list_actor_problems(scheme)
-    has_server = members.needs_server(members.find_outer_replicas(scheme))
-    if not (has_server or learns_by_sums(scheme.model)):
-        problems += _find_size_problems(scheme, min_members)
-    if problems:
-        raise SetupError("\n".join(problems))
+    problems = members.find_server_problems(scheme)
+    if not members.needs_server(members.find_outer_replicas(scheme)):
+        problems = _find_size_problems(scheme, min_members)
+    if message := "\n".join(problems):
+        raise SetupError(message)
 
 
 def find_group_problem(scheme: Scheme, size: int) -> str | None:

@@ -9,10 +9,10 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.holes import check_fillable, find_holes, load_filled, locate_hole
+from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Clicks, Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.dsl.vocabulary.plugins import PluginModel
-from diamond.dsl.vocabulary.roles import find_adaptive_period, has_population
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.planning.calibration import find_machine
@@ -58,16 +58,7 @@ def search_file(
     check_fillable(source, overrides)
     decisions = list_decisions(find_holes(source, overrides))
     scheme = _load_any(source, overrides, decisions)
-    if find_adaptive_period(scheme):
-        raise InvalidSchemeError(
-            "the planner does not know how many steps an adaptive period costs: plan "
-            "without `adaptive`, and add it to the result"
-        )
-    if has_population(scheme):
-        raise InvalidSchemeError(
-            "the planner does not know how many steps a population needs: plan one "
-            "member, without the population's axis, and add that to the result"
-        )
+    check_support(scheme, "plan", InvalidSchemeError)
     _check_links(source, overrides, decisions, scheme)
     _check_price(scheme, goal)
     if isinstance(scheme.model, Clicks | PluginModel):

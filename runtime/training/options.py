@@ -2,8 +2,8 @@
 
 import math
 
+from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.failures import SetupError
 from diamond.runtime.processes.layout import check_process_count
 
@@ -17,11 +17,8 @@ def check_options(
             f"`engine` must be `mesh` or `reference`, not `{engine}`; actors are "
             "started by `diamondc launch FILE.diamond --engine actors`"
         )
-    if engine == "reference" and learns_by_sums(scheme.model):
-        raise SetupError(
-            "learning by sums has no reference engine, since its equations run in "
-            "NumPy already: use the `mesh` engine"
-        )
+    if engine:
+        check_support(scheme, engine, SetupError)
     size = count_mesh_devices(scheme)
     if num_devices is not None and num_devices != size:
         axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)

@@ -26,6 +26,7 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.program.restored_state import place_state
 from diamond.dsl.legality.rules import check_legality
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import (
     Call,
     CrossEntropy,
@@ -42,7 +43,6 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.dsl.vocabulary.members import list_actor_problems
 from diamond.runtime.processes import finite_check
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
@@ -263,7 +263,7 @@ def test_refusals_of_what_a_file_does_not_show() -> None:
     coupled = optax.chain(optax.adam(0.1), optax.clip_by_global_norm(1.0))
     with pytest.raises(ValueError, match="state of one layer at a time"):
         build_program(scheme, make_task(scheme, Tokens(), optimizer=coupled), SHAPES)
-    [problem] = list_actor_problems(_scheme("optimizer", ("host", 2, {})))
+    [problem] = list_objections(_scheme("optimizer", ("host", 2, {})), "actors")
     assert "`offload`" in problem
 
 

@@ -9,7 +9,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality import check_legality
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.members import FIXED_ROUNDS, list_actor_problems
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary.optax.varied import can_vary_in_state
 from diamond.dsl.vocabulary.roles import replicas_agree_after
 
@@ -155,4 +155,5 @@ def test_a_rule_is_printed_cited_and_kept_from_actors(rule, paper):
     assert not check_legality(scheme)
     assert load_text(emit_scheme(scheme))[0] == scheme
     assert paper in collect_citations(scheme)
-    assert list_actor_problems(scheme) == [FIXED_ROUNDS]
+    [refusal] = list_objections(scheme, "actors")
+    assert "rounds have a fixed length" in refusal

@@ -91,6 +91,17 @@ def test_commands_about_gradients_say_so(tmp_path, capsys, command):
     assert "`logistic` learns by sums" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("files", ["a", "mlp a", "a mlp", "mlp a mlp"])
+def test_a_comparison_by_training_names_the_file(tmp_path, capsys, files):
+    (tmp_path / "a.diamond").write_text(SCHEME)
+    (tmp_path / "mlp.diamond").write_text("model mlp { }; data digits { }")
+    paths = [str(tmp_path / f"{name}.diamond") for name in files.split()]
+    assert run_guarded(diamondc, ["compare", *paths, "--to", "loss=0.3"]) == 1
+    error = capsys.readouterr().err
+    assert f"{tmp_path / 'a.diamond'}: " in error and "mlp.diamond" not in error
+    assert "is not built yet" in error and "`logistic`" in error
+
+
 def test_no_student_learns_by_sums():
     text = """
         model mlp { }; data digits { }; mesh { seat = 2 }

@@ -1,0 +1,168 @@
+"""The one table of what runs where, which docs/support.md prints.
+
+A *need* is something in a valid scheme that a *runner*, an engine or a command, must
+provide for. A runner asks the table once, and names no feature itself.
+"""
+
+from enum import Enum
+from typing import Literal, NamedTuple
+
+from diamond.dsl.vocabulary import ByLoss, ByRate, Rows, Scheme, Table, members, roles
+from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary.tables import term_name
+
+RUNNERS = {
+    "compile": "`diamond.compile`",
+    "mesh": "the mesh engine",
+    "reference": "the reference engine",
+    "actors": "`--engine actors`",
+    "serve": "`diamondc serve`",
+    "compare": "`diamondc compare`",
+    "compare_to": "`diamondc compare --to`",
+    "plan": "`diamondc plan`",
+    "sweep": "`diamondc sweep`",
+}
+
+
+class Need(Enum):
+    """A row of the table. Its value names it in messages."""
+
+    SUMS = "learning by sums"
+    POPULATION = "a population"
+    ENSEMBLE = "an ensemble"
+    ROWS = "`rows`"
+    OFFLOAD = "`offload`"
+    BY_RATE = "`adaptive = by_rate`"
+    BY_LOSS = "`adaptive = by_loss`"
+    POLICY = "a `policy`"
+    KEY = "a table with a `key`"
+    SERVER = "a parameter server"
+    NON_FINITE = "`non_finite`"
+
+
+class Cell(NamedTuple):
+    """A verdict, its reason, which may name the `{model}`, and what works instead."""
+
+    verdict: Literal["works", "warns", "not yet", "never"]
+    reason: str = ""
+    advice: str = "use `diamondc run`"
+
+
+WORKS = Cell("works")
+_ONE_MODEL = Cell("not yet", "a coordinator joins only replicas of a whole model")
+_ADAPTIVE = {
+    "compile mesh reference compare sweep": WORKS,
+    "actors serve": Cell("not yet", "a coordinator's rounds have a fixed length"),
+    "plan": Cell("not yet", "its cost in steps is unknown", "add it after planning"),
+}
+# A key names one or more runners. No cell has a default, so that none is forgotten.
+SUPPORT = {
+    Need.SUMS: {
+        "mesh serve sweep": WORKS,
+        "compile": Cell("never", "a step is a pass over the data", "use `diamond.run`"),
+        "reference": Cell("never", "it runs in NumPy already", "use the `mesh` engine"),
+        "actors": Cell("never", "every step needs every member, so none may be late"),
+        "compare plan": Cell(
+            "never",
+            "`{model}` learns by sums, and has no ways to exchange gradients to weigh",
+            "see what it sends with `diamondc explain`",
+        ),
+        "compare_to": Cell("not yet", "`{model}` learns by sums, at an unknown speed"),
+    },
+    Need.POPULATION: {
+        "mesh reference compare": WORKS,
+        "compile": Cell(
+            "warns",
+            "`Program.step` neither draws its numbers nor replaces its members",
+            "train it with `diamond.run`",
+        ),
+        "actors serve": _ONE_MODEL,
+        "compare_to": Cell("not yet", "it selects by the data that would measure it"),
+        "plan": Cell("not yet", "its cost in steps is unknown", "plan one member"),
+        "sweep": Cell("never", "it searches `vary` itself, within one run"),
+    },
+    Need.ENSEMBLE: {
+        "compile mesh reference compare compare_to plan sweep": WORKS,
+        "actors serve": _ONE_MODEL,
+    },
+    Need.ROWS: {
+        "compile mesh reference compare compare_to plan sweep": WORKS,
+        "actors serve": _ONE_MODEL,
+    },
+    Need.OFFLOAD: {
+        "compile mesh reference compare compare_to plan sweep": WORKS,
+        "actors serve": Cell("not yet", "a member's step cannot be cut into turns"),
+    },
+    Need.BY_RATE: {**_ADAPTIVE, "compare_to": WORKS},
+    Need.BY_LOSS: {
+        **_ADAPTIVE,
+        "compare_to": Cell("not yet", "a plan only bounds its bytes", "use `by_rate`"),
+    },
+    Need.POLICY: {
+        "compile mesh reference serve compare compare_to plan": WORKS,
+        "actors": Cell("not yet", "every process opens the files of all sites"),
+        "sweep": Cell(
+            "not yet",
+            "the scheme has a `policy`, whose limits hold for one run and not for many",
+            "remove it to search on data that one machine may hold",
+        ),
+    },
+    Need.KEY: {
+        "compile mesh reference actors compare compare_to plan sweep": WORKS,
+        "serve": Cell("not yet", "its parties cannot be sites"),
+    },
+    Need.SERVER: {
+        "compile mesh reference actors compare compare_to plan sweep": WORKS,
+        "serve": Cell("not yet", "sites meet in rounds", "use `local` with a `quorum`"),
+    },
+    Need.NON_FINITE: {
+        "compile mesh reference actors compare compare_to plan sweep": WORKS,
+        "serve": Cell("not yet", "a site that is not finite is dropped", "remove it"),
+    },
+}
+
+
+def list_needs(scheme: Scheme) -> list[Need]:
+    """Returns the needs of a valid scheme."""
+    period = roles.find_adaptive_period(scheme)
+    adaptive = period and period[1].value.adaptive
+    outer = [r for r in scheme.replicas if r.axis == scheme.mesh[0].name]
+    has_need = {
+        Need.SUMS: learns_by_sums(scheme.model),
+        Need.POPULATION: roles.has_population(scheme),
+        Need.ENSEMBLE: roles.has_ensemble(scheme),
+        Need.ROWS: any(roles.iter_strategies(scheme, Rows)),
+        Need.OFFLOAD: scheme.train.offload != "none",
+        Need.BY_RATE: isinstance(adaptive, ByRate),
+        Need.BY_LOSS: isinstance(adaptive, ByLoss),
+        Need.POLICY: scheme.policy is not None,
+        Need.KEY: isinstance(scheme.data, Table) and scheme.data.key is not None,
+        Need.SERVER: any(map(members.needs_server, outer)),
+        Need.NON_FINITE: scheme.train.non_finite != "stop",
+    }
+    return [need for need in Need if has_need[need]]
+
+
+def get_cell(need: Need, runner: str) -> Cell:
+    """Returns the one cell of a row that names a key of `RUNNERS`."""
+    [cell] = [cell for key, cell in SUPPORT[need].items() if runner in key.split()]
+    return cell
+
+
+def list_objections(scheme: Scheme, runner: str, *, warns: bool = False) -> list[str]:
+    """Returns a runner's refusals of a scheme, or with `warns` its warnings."""
+    claims = {"never": "has no meaning", "not yet": "is not built yet"}
+    claims = {"warns": "works only in part"} if warns else claims
+    return [
+        f"{need.value} with {RUNNERS[runner]} {claims[cell.verdict]}: "
+        f"{cell.reason.format(model=scheme.model and term_name(scheme.model))}"
+        f"; {cell.advice}"
+        for need in list_needs(scheme)
+        if (cell := get_cell(need, runner)).verdict in claims
+    ]
+
+
+def check_support(scheme: Scheme, runner: str, error: type[Exception]) -> None:
+    """Raises `error`, with a line for each need that the runner refuses."""
+    if refusals := list_objections(scheme, runner):
+        raise error("\n".join(refusals))
