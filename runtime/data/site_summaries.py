@@ -1,13 +1,16 @@
-"""What sites with separate files tell each other of their examples.
+"""What a site tells the others of its examples, on a mesh or through a coordinator.
 
-A summary has counts, shapes and digests. It comes from another organization, so it is
-checked like any untrusted input.
+A summary has counts and shapes, which decide the model's size. It comes from another
+organization, so it is checked like any untrusted input.
 """
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypedDict, cast
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
+
+import numpy as np
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import CrossEntropy
@@ -33,17 +36,28 @@ from diamond.runtime.storage.untrusted_json import check_count, check_type
 if TYPE_CHECKING:
     from diamond.runtime.data.table.stream import StreamedTable
 
+# Both bound what a site can make the others allocate.
+MAX_CLASSES, MAX_EXAMPLE_VALUES = 2**22, 2**28
+_FILE_KEYS = "digests", "checksums"
+_NUMERIC_TYPES = ["bfloat16"]
+_NUMERIC_TYPES += [np.dtype(code).name for code in "?bhiqBHIQefdg"]
+
 
 class SiteSummary(TypedDict):
-    """The metadata of a site that is sent to the other processes as JSON."""
+    """A site's data as JSON. A coordinator stores it, so the keys cannot change."""
 
-    num_train: int
-    num_held_out: int
-    class_counts: list[tuple[int, int]]  # pairs, since JSON keys must be strings
+    # `SiteCounts` of this site, or of all if they split one file. The classes are
+    # pairs, since JSON keys must be strings.
+    counts: list[Any]
     classes: int | None
-    shapes: dict[str, str]
-    digests: dict[str, str]
-    checksums: dict[str, str]
+    shapes: dict[str, Any]  # the type and shape of each array in a batch
+    # Only the processes of a mesh compare their files.
+    digests: NotRequired[dict[str, str]]
+    checksums: NotRequired[dict[str, str]]
+    # Only a coordinator has to plan without any data.
+    template: NotRequired[Any]
+    preprocessing: NotRequired[str]
+    columns: NotRequired[dict[str, Any]]
 
 
 def list_local_sites(rank: int, num_processes: int, num_sites: int) -> range:
@@ -58,6 +72,77 @@ def shares_class_counts(scheme: Scheme) -> bool:
     return isinstance(loss, CrossEntropy) and loss.weights == "balanced"
 
 
+def summarize(
+    scheme: Scheme, data: Dataset, counts: Sequence[SiteCounts]
+) -> SiteSummary:
+    """Returns the keys that every summary has, with only the counts that may leave."""
+    is_shared = shares_class_counts(scheme)
+    shapes = data.example_shapes().items()
+    return SiteSummary(
+        counts=[
+            [
+                num_train,
+                num_held_out,
+                [*map(list, by_class.items() if is_shared else ())],
+            ]
+            for num_train, num_held_out, by_class in counts
+        ],
+        classes=data.num_classes,
+        shapes={name: [x.dtype.name, list(x.shape)] for name, x in shapes},
+    )
+
+
+def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None:
+    """Raises a `ValueError`, which quotes nothing, unless `value` is a `SiteSummary`.
+
+    Args:
+        value: What a site has sent.
+        keys: The optional keys that it must have.
+        num_sites: How many sites it may count, if not only itself.
+    """
+    try:
+        if check_type(dict, value).keys() != {*SiteSummary.__required_keys__, *keys}:
+            raise ValueError("the summary has other keys")
+        if len(check_type(list, value["counts"])) not in (1, num_sites):
+            raise ValueError("another number of sites")
+        for num_train, num_held_out, by_class in value["counts"]:
+            # Only a function has no count, and a weight of 0 could not be normalized.
+            if not check_count(num_train) and value.get("template") is None:
+                raise ValueError("no training examples")
+            check_count(num_held_out)
+            for label, count in check_type(list, by_class):
+                check_type(int, label)  # The label that a loss ignores may be negative.
+                check_count(count)
+        if value["classes"] is not None and check_count(value["classes"]) > MAX_CLASSES:
+            raise ValueError(f"too many classes: at most {MAX_CLASSES:,}")
+        layouts = check_type(dict, value["shapes"]).values()
+        if not layouts or not all(_is_batch(dtype, shape) for dtype, shape in layouts):
+            raise ValueError("a batch has no arrays of numbers, or too large ones")
+        for key in _FILE_KEYS:
+            for name, digest in check_type(dict, value.get(key, {})).items():
+                check_type(str, digest)
+                # They are stored among a run's settings, and must not replace one.
+                if not name.startswith(CONTENTS_KEY):
+                    raise ValueError("a digest is not that of a file")
+    except TypeError as error:
+        raise ValueError(str(error)) from error
+
+
+def _is_batch(dtype: Any, shape: Any) -> bool:
+    dims = [float(check_count(dim)) for dim in check_type(list, shape)]
+    is_small = bool(dims) and max(*dims, math.prod(dims[1:])) <= MAX_EXAMPLE_VALUES
+    return is_small and dtype in _NUMERIC_TYPES
+
+
+def combine(summaries: Sequence[SiteSummary]) -> tuple[list[SiteCounts], int | None]:
+    """Returns the counts in all summaries, and the number of classes over all."""
+    rows = [row for summary in summaries for row in summary["counts"]]
+    counts = [SiteCounts(a, b, dict(by_class)) for a, b, by_class in rows]
+    # A site may lack the highest classes.
+    classes: list[Any] = [summary["classes"] for summary in summaries]
+    return counts, None if None in classes else max(classes)
+
+
 def combine_local_sites(
     datasets: Mapping[int, Dataset],
     num_sites: int,
@@ -66,18 +151,19 @@ def combine_local_sites(
     hides_file_names: bool = False,
 ) -> SiteDataset:
     """Builds the dataset of the local sites, with what they will tell the others."""
-    summaries = [
-        _summarize(datasets[site]) if site in datasets else None
-        for site in range(num_sites)
-    ]
-    data = _combine_sites(datasets, summaries)
-    for site, summary in enumerate(summaries):
-        if summary and not shares_class_counts(scheme):
-            summary["class_counts"] = []
-        # Only a table can have files that the scheme does not name.
-        if summary and hides_file_names and isinstance(scheme.data, Table):
-            summary["digests"] = _number_files(summary["digests"], scheme.data, site)
-    return dataclasses.replace(data, summaries=tuple(summaries))
+    counts = [SiteCounts(0, 0, {})] * num_sites
+    summaries: list[SiteSummary | None] = [None] * num_sites
+    for site, data in datasets.items():
+        counts[site] = _count_site(data)
+        summaries[site] = summary = summarize(scheme, data, [counts[site]])
+        summary["digests"] = dict(data.fingerprint.digests)
+        summary["checksums"] = dict(data.fingerprint.checksums)
+    combined = _combine_sites(datasets, summaries)
+    # Only a table can have files that the scheme does not name.
+    for site, told in enumerate(summaries):
+        if told and hides_file_names and isinstance(scheme.data, Table):
+            told["digests"] = _number_files(told["digests"], scheme.data, site)
+    return dataclasses.replace(combined, counts=(*counts,), summaries=(*summaries,))
 
 
 def gather_site_metadata(
@@ -96,8 +182,8 @@ def gather_site_metadata(
     """
     if not isinstance(data, SiteDataset) or data.has_all_sites:
         return data
-    own = list(data.summaries)
-    return _combine_sites(data.datasets, coalesce(own, all_gather(own), check_summary))
+    own, check = list(data.summaries), partial(check_summary, keys=_FILE_KEYS)
+    return _combine_sites(data.datasets, coalesce(own, all_gather(own), check))
 
 
 def coalesce(
@@ -132,49 +218,11 @@ def coalesce(
     return values
 
 
-def check_summary(value: Any) -> None:
-    """Raises a `ValueError` unless `value` is a `SiteSummary` after a JSON round trip.
-
-    The message quotes nothing from `value`.
-    """
-    try:
-        if check_type(dict, value).keys() != SiteSummary.__annotations__.keys():
-            raise ValueError("the summary has other keys")
-        if not check_count(value["num_train"]):
-            raise ValueError("no training examples")
-        check_count(value["num_held_out"])
-        for pair in check_type(list, value["class_counts"]):
-            label, count = check_type(list, pair)
-            check_type(int, label)
-            check_count(count)
-        if value["classes"] is not None and check_count(value["classes"]) >= 2**31:
-            raise ValueError("too many classes")
-        for key in ("shapes", "digests", "checksums"):
-            for text in check_type(dict, value[key]).values():
-                check_type(str, text)
-        # They are stored among a run's settings, and must not replace one of those.
-        names = (*value["digests"], *value["checksums"])
-        if not all(name.startswith(CONTENTS_KEY) for name in names):
-            raise ValueError("a digest is not that of a file")
-    except TypeError as error:
-        raise ValueError(str(error)) from error
-
-
-def _summarize(data: Dataset) -> SiteSummary:
+def _count_site(data: Dataset) -> SiteCounts:
     if isinstance(data, ArrayDataset):
-        counts = count_examples(data, read_classes(data))
-    else:  # counted when it was opened; importing its class would require pyarrow
-        counts = cast("StreamedTable", data).counts
-    shapes = data.example_shapes().items()
-    return SiteSummary(
-        num_train=counts.num_train,
-        num_held_out=counts.num_held_out,
-        class_counts=list(counts.by_class.items()),
-        classes=data.num_classes,
-        shapes={name: f"{list(x.shape[1:])} of {x.dtype}" for name, x in shapes},
-        digests=dict(data.fingerprint.digests),
-        checksums=dict(data.fingerprint.checksums),
-    )
+        return count_examples(data, read_classes(data))
+    # It was counted when it was opened. Importing its class would require pyarrow.
+    return cast("StreamedTable", data).counts
 
 
 def _number_files(digests: dict[str, str], table: Table, site: int) -> dict[str, str]:
@@ -191,23 +239,24 @@ def _combine_sites(
     datasets: Mapping[int, Dataset], summaries: Sequence[SiteSummary | None]
 ) -> SiteDataset:
     """Builds the dataset of all sites. A site without a summary counts as empty."""
-    available = [(site, summary) for site, summary in enumerate(summaries) if summary]
-    first_site, expected = available[0]
-    counts = [SiteCounts(0, 0, {})] * len(summaries)
-    for site, summary in available:
-        if summary["shapes"] != expected["shapes"]:
+    available = {site: summary for site, summary in enumerate(summaries) if summary}
+    shapes = {
+        site: {
+            name: f"{x[1:]} of {dtype}" for name, (dtype, x) in told["shapes"].items()
+        }
+        for site, told in available.items()
+    }
+    first_site = min(available)
+    for site in available:
+        if shapes[site] != shapes[first_site]:
             raise DataError(
-                f"site {site} has example shapes {summary['shapes']}, but site "
-                f"{first_site} has {expected['shapes']}"
+                f"site {site} has example shapes {shapes[site]}, but site "
+                f"{first_site} has {shapes[first_site]}"
             )
-        counts[site] = SiteCounts(
-            summary["num_train"], summary["num_held_out"], dict(summary["class_counts"])
-        )
-    digests = merge_dicts(summary["digests"] for _, summary in available)
-    checksums = merge_dicts(summary["checksums"] for _, summary in available)
-    # A site may lack the highest classes, so take the maximum over sites.
-    classes_per_site: list[Any] = [summary["classes"] for _, summary in available]
-    num_classes = None if None in classes_per_site else max(classes_per_site)
+    known, num_classes = combine(list(available.values()))
+    counts = [known.pop(0) if told else SiteCounts(0, 0, {}) for told in summaries]
+    digests = merge_dicts(summary["digests"] for summary in available.values())
+    checksums = merge_dicts(summary["checksums"] for summary in available.values())
     # Only local files have block checksums. Preprocessing is the same at all sites.
     fingerprints = [data.fingerprint for data in datasets.values()]
     files = merge_dicts(fingerprint.files for fingerprint in fingerprints)

@@ -84,7 +84,7 @@ class Reception:
     ) -> None:
         self._record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
         self._num_sites, self._num_to_start = scheme.mesh[0].size, num_to_start
-        self._note = note
+        self._scheme, self._note = scheme, note
         has_scan = isinstance(scheme.data, Table) and has_private_files(scheme)
         kinds = [protocol.SCAN, protocol.SUMMARY] if has_scan else [protocol.SUMMARY]
         self._questions = [Expected(kind, {"value": accept_any}) for kind in kinds]
@@ -174,7 +174,7 @@ class Reception:
             other: x for other, x in self._values[kind].items() if other != site
         }
         if kind == protocol.SUMMARY:
-            summaries.check_summary(value, self._num_sites)
+            summaries.check_summary(value, self._scheme)
             for other, summary in others.items():
                 if difference := summaries.find_difference(value, summary, other):
                     raise ValueError(difference)

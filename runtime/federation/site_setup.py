@@ -74,7 +74,7 @@ class SiteSetup:
         gathered = self._gather(link, protocol.SUMMARY, summary)
         for value in gathered:
             try:
-                summaries.check_summary(value, self._num_sites)
+                summaries.check_summary(value, scheme)
             except ValueError:
                 require(False, "the use of malformed counts")
         return self._plan(summaries.complete(scheme, data, gathered), self.note)

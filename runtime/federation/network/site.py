@@ -218,11 +218,6 @@ class Connection:
         self._stream.join()
 
     @property
-    def is_closed(self) -> bool:
-        """Whether it has ended. `receive` still returns what arrived before that."""
-        return self._stream.ending is not None
-
-    @property
     def num_sent_bytes(self) -> int:
         """An estimate of the bytes that have left this machine on this connection.
 

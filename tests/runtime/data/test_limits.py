@@ -225,7 +225,7 @@ def test_only_what_is_described_leaves(root):
     (_, (layout, stats)), (_, summary) = map(json.loads, link.sent)
     assert layout[:4] == [["age"], [0], ["ward"], "sick"]
     assert stats[5:7] == [[["A", "B"]], [[0.0, 1], [1.0, 1]]]
-    assert summary["class_counts"] == []
+    assert summary["counts"] == [[54, 6, []]]
     assert "Doe" not in "".join(link.sent)
     assert describe_statistics(scheme, data)[2:] == [
         "the names of 3 columns: `age`, `ward`, `sick`",
@@ -303,3 +303,9 @@ def test_a_malformed_value_names_its_site(root):
             gather_site_metadata(data, Link(lambda _, m=mutant: m).all_gather)
         num_refused += "malformed" in str(error.value)
     assert num_refused > 60
+
+
+def test_a_site_of_the_mesh_cannot_make_the_others_allocate_a_huge_model(root):
+    link = Link(lambda summary: summary | {"classes": 10**9})
+    with pytest.raises(DataError, match=r"site 0 sent a malformed .*too many classes"):
+        link.open(load(data=ARRAYS), root)

@@ -179,9 +179,9 @@ def test_a_message_must_be_the_expected_one(header, layouts, reason):
 def test_a_malformed_summary_is_refused(change):
     session = make_study().session
     summary = summaries.summarize(session.scheme, session.data, 0)
-    summaries.check_summary(summary, 2)
+    summaries.check_summary(summary, session.scheme)
     with pytest.raises(ValueError, match="malformed"):
-        summaries.check_summary(summary | change, 2)
+        summaries.check_summary(summary | change, session.scheme)
 
 
 def test_the_quota_of_a_run_holds_across_restarts(tmp_path):
@@ -217,3 +217,12 @@ def test_schemes_that_sites_cannot_train_are_refused(clauses, settings, reason):
     scheme = load_text(write_scheme(clauses, data=DIGITS, **settings))[0]
     with pytest.raises(InvalidSchemeError, match=reason):
         check_site_scheme(scheme)
+
+
+def test_a_summary_may_count_the_negative_label_that_a_loss_ignores():
+    session = make_study().session
+    summary = summaries.summarize(session.scheme, session.data, 0)
+    summary["counts"] = [[9, 0, [[-1, 4], [0, 5]]]]
+    summaries.check_summary(summary, session.scheme)
+    data = summaries.make_stand_in(session.scheme, [summary] * 2)
+    assert data.counts[0].by_class == {-1: 4, 0: 5}

@@ -59,7 +59,7 @@ def test_a_hub_that_closes_first_delivers_what_is_queued(tmp_path):
         link.send(HELLO)
         run.hub.send(run.hear().connection, Message({"kind": "last"}, [LARGE]))
     with link:
-        assert link.is_closed
+        assert link._stream.ending is not None
         assert link.receive().arrays[0][-1] == LARGE[-1]
         for _ in range(2):
             with pytest.raises(ConnectionError, match="has closed the connection"):
@@ -93,7 +93,7 @@ def test_a_dropped_site_hears_why_and_is_not_heard_again(tmp_path):
         assert run.hear().content.startswith("sent?[2J nonsense!")
         with pytest.raises(RefusedError, match=r"site 1 sent\?\[2J nonsense!{,500}…$"):
             link.receive()
-        assert link.is_closed
+        assert link._stream.ending is not None
         assert run.hub.receive(0) is None
 
 
