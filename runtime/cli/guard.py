@@ -2,8 +2,8 @@
 
 There are three classes of errors. A `SchemeError` is a mistake in a `.diamond` file and
 is shown with source excerpts. A `Failure` is an anticipated runtime problem that
-carries its message and exit code. Anything else is a bug in Diamond, whose traceback is
-saved to a report file.
+carries its message and exit code, and a plugin's exception becomes one. Anything else
+is a bug in Diamond, whose traceback is saved to a report file.
 """
 
 import contextlib
@@ -31,6 +31,7 @@ from diamond.runtime.system.libraries import (
     as_import_failure,
     as_version_failure,
 )
+from diamond.runtime.system.plugin_errors import as_plugin_failure
 
 # EX_SOFTWARE in <sysexits.h>.
 BUG_EXIT_CODE = 70
@@ -70,11 +71,15 @@ def run_guarded(
     except click.ClickException as error:
         error.show()
         return 2
-    except (click.Abort, KeyboardInterrupt):
+    except (click.Abort, KeyboardInterrupt) as error:
+        # click also aborts on an `EOFError`, which a plugin gets from an empty file.
+        failure: Failure | None = as_plugin_failure(error)
         # 128 + SIGINT, by shell convention.
-        return 130
+        return _report_failure(failure) if failure else 130
     except SchemeError as error:
         print_diagnostics(error.diagnostics, error.source)
+        if failure := as_plugin_failure(error):
+            print_note(str(failure))
         return get_exit_code(error.diagnostics)
     except BrokenPipeError:
         # The reader of stdout has closed it, as `head` does. Python flushes stdout
@@ -138,13 +143,12 @@ def _as_failure(error: Exception) -> Failure | None:
     if import_failure := as_import_failure(error):
         return import_failure
     if isinstance(error, Failure):
-        return error
+        return as_plugin_failure(error) or error
 
     from diamond.runtime.processes.peer_failure import as_peer_failure
 
-    peer_failure = as_peer_failure(error)
-    if peer_failure is not None:
-        return peer_failure
+    if failure := as_peer_failure(error) or as_plugin_failure(error):
+        return failure
     if failures.is_out_of_memory(error):
         return RunError(f"out of memory: {failures.OUT_OF_MEMORY_ADVICE}")
     if isinstance(error, OSError) and error.errno in ENVIRONMENT_ERRNOS:

@@ -16,6 +16,7 @@ from pathlib import Path
 import click
 
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.plugin_errors import PLUGIN_FOLDERS
 
 PLUGIN_FILES_KEY = "diamond.plugins"
 
@@ -39,6 +40,7 @@ def _import_plugins(
         atexit.register(gc.unfreeze)
         # Let the plugin import its sibling modules, as `python FILE` would.
         sys.path.insert(0, str(path.resolve().parent))
+        PLUGIN_FOLDERS.add(path.resolve().parent)
         spec = importlib.util.spec_from_file_location(path.stem, path)
         assert spec is not None and spec.loader is not None
         module = sys.modules[path.stem] = importlib.util.module_from_spec(spec)

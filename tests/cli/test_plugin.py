@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -159,3 +160,94 @@ def test_a_launched_script_takes_no_plugin(call, monkeypatch):
     monkeypatch.setattr("diamond.runtime.supervisor.supervise", lambda *_: None)
     code, _, err = call("launch", "train.py", "--hosts", "2", "--plugin", "words.py")
     assert code == 2 and "--plugin is only for schemes: import" in err
+
+
+def plant(folder, anchor, statement):
+    """Puts a statement before the line with `anchor`, and returns how it is shown."""
+    lines = WORDS.splitlines()
+    number = next(i for i, line in enumerate(lines) if anchor in line)
+    indent = lines[number].removesuffix(lines[number].lstrip())
+    lines.insert(number, indent + statement)
+    (folder / "words.py").write_text("\n".join(lines))
+    return f"error: --plugin words.py:{number + 1}: "
+
+
+@pytest.mark.parametrize(
+    ("anchor", "statement", "reason"),
+    [
+        ("self.hidden =", "assert width % 2 == 0, 'odd'", "AssertionError: odd"),
+        ("self.hidden =", "raise ValueError('odd')", "odd"),
+        ("return self.out", "x.reshape(5, 7)", "cannot reshape"),
+        ("return jnp.mean", "batch['z']", "KeyError: 'z'"),
+        ("x = np.random", "import json; json.loads('')", "Expecting value"),
+        # click takes this type for Ctrl-D.
+        ("x = np.random", "raise EOFError('empty')", "EOFError: empty"),
+        ("x = np.random", "diamond.dataset({}, batch=8)", ""),
+    ],
+)
+def test_an_exception_of_a_plugin_is_shown_with_its_line(
+    call, folder, anchor, statement, reason
+):
+    place = plant(folder, anchor, statement)
+    code, _, err = call("explain", "own.diamond", "--plugin", "words.py")
+    assert code == 1 and place in err and reason in err
+    assert f"| {statement}" in err and "bug" not in err and "JAX has" not in err
+
+
+def test_a_module_beside_a_plugin_is_part_of_it(call, folder, monkeypatch):
+    monkeypatch.delitem(sys.modules, "beside", raising=False)
+    (folder / "beside.py").write_text("def divide():\n    return 1 / 0\n")
+    plant(folder, "x = np.random", "import beside; beside.divide()")
+    code, _, err = call("explain", "own.diamond", "--plugin", "words.py")
+    assert code == 1 and "--plugin beside.py:2: ZeroDivisionError" in err
+
+
+def test_a_bug_stays_one_if_a_plugin_made_the_call(call, folder, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(folder))
+    statement = "import diamond.runtime.failures as f; f.format_reason(OSError(1, 2))"
+    plant(folder, "x = np.random", statement)
+    code, _, err = call("explain", "own.diamond", "--plugin", "words.py")
+    assert code == 70 and "diamondc has a bug: AttributeError" in err
+
+
+LATE = """
+class Examples:
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, number):
+        return {"x": np.ones(2), "y": 1.0 / (number - 40)}
+
+
+@diamond.data
+def late():
+    return diamond.dataset(Examples(), batch=8)
+
+
+@diamond.loss
+def watched(model, batch):
+    import jax
+
+    jax.debug.callback(lambda x: {}["gone"], batch["y"])
+    return jnp.mean(model(batch["x"]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "culprit", "reason"),
+    [
+        ("noise", "late", "number - 40", "ZeroDivisionError"),
+        ("power(exponent = 4)", "watched", "gone", "KeyError: 'gone'"),
+    ],
+)
+def test_an_exception_during_training_is_shown_with_its_line(
+    call, folder, old, new, culprit, reason
+):
+    text = WORDS + LATE
+    (folder / "words.py").write_text(text)
+    one_device = SCHEME.partition("mesh")[0].replace("steps = 4", "steps = 9")
+    (folder / "own.diamond").write_text(one_device.replace(old, new))
+    code, _, err = call("run", "own.diamond", "--plugin", "words.py")
+    line = text[: text.index(culprit)].count("\n") + 1
+    assert code == 1 and f"--plugin words.py:{line}: " in err and reason in err

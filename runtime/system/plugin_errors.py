@@ -1,0 +1,95 @@
+"""Tells the exceptions of a `--plugin` from bugs of Diamond, by their tracebacks.
+
+Only the command line registers plugins. Python users get their own exceptions.
+"""
+
+import linecache
+import os
+import re
+import sys
+import traceback
+from collections.abc import Iterable
+from pathlib import Path
+
+from diamond.runtime.failures import (
+    DataError,
+    Failure,
+    InvalidSchemeError,
+    is_out_of_memory,
+)
+
+# The folders of the plugins that this process has imported.
+PLUGIN_FOLDERS: set[Path] = set()
+_OWN_FOLDER = str(Path(__file__).parents[2]) + os.sep
+
+
+class _PluginError(InvalidSchemeError):
+    """An exception of a plugin, whose message begins with the plugin's line."""
+
+
+def list_plugin_files(folders: Iterable[Path]) -> set[str]:
+    """Returns the files of the modules that were imported from resolved `folders`."""
+    files = set()
+    for folder in folders:
+        for name, module in list(sys.modules.items()):
+            file = getattr(module, "__dict__", {}).get("__file__")
+            package = name.partition(".")[0]
+            # The name must match, since the folder may also hold a virtual environment.
+            if file and package not in ("diamond", "__main__"):
+                path, root = Path(file).resolve(), folder / package
+                if path == folder / f"{package}.py" or path.is_relative_to(root):
+                    files.add(file)
+    return files
+
+
+def as_plugin_failure(error: BaseException) -> InvalidSchemeError | None:
+    """Returns a failure that shows the line, if a plugin raised `error` or its cause.
+
+    Example:
+        >>> as_plugin_failure(KeyError("from no plugin"))
+    """
+    if isinstance(error, _PluginError):
+        return error
+    is_worded = isinstance(error, Failure)
+    if is_worded and not isinstance(error, InvalidSchemeError | DataError):
+        return None
+    files = list_plugin_files(PLUGIN_FOLDERS)
+    cause: BaseException | None = error
+    reason, place = str(error) if is_worded else "", None
+    # The outermost exception has the fullest message, and the innermost the origin.
+    while isinstance(cause, Exception) and not is_out_of_memory(cause):
+        if found := _find_plugin_line(cause, files):
+            reason, place = reason or _describe(cause), found
+        cause = cause.__cause__
+    if place is None:
+        return None
+    file, line = place
+    name, code = file.removeprefix(os.getcwd() + os.sep), linecache.getline(file, line)
+    return _PluginError(f"--plugin {name}:{line}: {reason}\n  {line} | {code.strip()}")
+
+
+def _find_plugin_line(error: Exception, files: set[str]) -> tuple[str, int] | None:
+    """Returns the innermost line in `files` that is to blame for `error`, if any."""
+    frames = traceback.walk_tb(error.__traceback__)
+    places = [(frame.f_code.co_filename, line) for frame, line in frames]
+    # JAX keeps only the text of the traceback of a callback from a compiled program.
+    quoted = re.findall(r'File "(.+)", line (\d+)', str(error))
+    places += [(file, int(line)) for file, line in quoted]
+    # Diamond refuses a plugin's arguments with these two types. Any other that arises
+    # in Diamond is its own, even if a plugin made the call.
+    is_refusal = isinstance(error, ValueError | TypeError)
+    for file, line in reversed(places):
+        if file in files:
+            return file, line
+        if file.startswith(_OWN_FOLDER) and (
+            isinstance(error, Failure) or not is_refusal
+        ):
+            break
+    return None
+
+
+def _describe(error: Exception) -> str:
+    """Returns an exception's type, message and notes, without JAX's additions."""
+    text = "".join(traceback.format_exception_only(error))
+    text = text.partition("\n--------------------\n")[0].strip()
+    return text.rpartition("\n")[2] if "Traceback (most recent" in text else text
