@@ -105,7 +105,7 @@ class Consortium:
         self.run_dir = folder / "coordinator"
         self.coordinator = Watcher()
         self.sites = [Watcher() for _ in range(self.num_sites)]
-        self.shown, self._invitations, self._futures = [], {}, []
+        self.shown, self.invitations, self._futures = [], {}, []
         (folder / "all").mkdir()
         for site in range(self.num_sites):
             (folder / f"site{site}").mkdir()
@@ -137,8 +137,8 @@ class Consortium:
 
     def join(self, site, policy=None, **options):
         self.coordinator.wait_for("listening")
-        if site not in self._invitations:
-            self._invitations[site] = Authority.open(self.run_dir).invite(site)
+        if site not in self.invitations:
+            self.invitations[site] = Authority.open(self.run_dir).invite(site)
         root = self.site_dir(site).parent
         defaults = {"ask_consent": lambda text, _: self.shown.append(text)}
         options = join.JoinOptions(
@@ -149,7 +149,7 @@ class Consortium:
             timeout=TIMEOUT,
             **defaults | options,
         )
-        invitation = self._invitations[site]
+        invitation = self.invitations[site]
         return join.join_study(invitation, "study", options, self.sites[site])[0]
 
     def join_until_done(self, site, policy=None):

@@ -1,0 +1,136 @@
+"""Stores a run of each feature, and what the release reaches when it goes on.
+
+    PYTHONPATH=CHECKOUT python tests/releases/record_features.py tests/releases/RELEASE
+
+Each feature has a folder there, with a `tiny.diamond` and its data. Names of features
+may follow, to record only those. The keys of the served run protect nothing.
+"""
+
+import contextlib
+import io
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from functools import partial
+from importlib import metadata
+from pathlib import Path
+
+os.environ["JAX_PLATFORMS"] = "cpu"
+os.environ["XLA_FLAGS"] = "--xla_force_host_platform_device_count=4"
+
+from diamond.runtime.checkpoints.identity import LIBRARIES
+from diamond.runtime.cli.command import diamondc
+from diamond.runtime.cli.guard import run_guarded
+
+POINTS = Path(__file__).absolute().parent / "points.npz"
+ADDRESS = "127.0.0.1:47046"
+# A lock names the host that wrote it, and a sweep draws its picture anew.
+LEFT_OUT = shutil.ignore_patterns("*lock*", "*.png", POINTS.name)
+
+
+def call(command):
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        assert run_guarded(diamondc, command.split()) == 0
+    return out.getvalue()
+
+
+def call_json(command):
+    return json.loads(call(f"{command} --format json"))
+
+
+def select_result(result):
+    return {key: result[key] for key in ("steps", "loss", "metrics")}
+
+
+def read_log(run):
+    lines = Path(run, "metrics.jsonl").read_text().splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def record_run(keep, steps):
+    command = "run tiny.diamond --out run"
+    stored = select_result(call_json(command))
+    keep()
+    resumed = select_result(call_json(f"{command} --set train.steps={steps}"))
+    return {"stored": stored, "resumed": resumed, "log": read_log("run")}
+
+
+def start(command, **pipes):
+    words = [sys.executable, "-m", "diamond.runtime.cli", *command.split()]
+    return subprocess.Popen(words, stdout=subprocess.PIPE, text=True, **pipes)
+
+
+def serve(steps, invitations):
+    """Serves to two sites, which it invites unless they have their invitations."""
+    command = f"serve tiny.diamond --out run --listen {ADDRESS} --format json"
+    server = start(f"{command} --set train.steps={steps}", stderr=subprocess.PIPE)
+    assert any("listening" in line for line in server.stderr)
+    invitations += [invite(site) for site in range(len(invitations), 2)]
+    sites = [start(f"join {x} --yes --out site{i}") for i, x in enumerate(invitations)]
+    if [site.wait() for site in sites] != [0, 0]:
+        server.kill()
+    return select_result(json.loads(server.communicate()[0]))
+
+
+def invite(site):
+    return call(f"invite run --site {site}").strip()
+
+
+def record_served(keep):
+    invitations = []
+    stored = serve(4, invitations)
+    unused = invite(1)
+    keep()
+    resumed = serve(8, invitations)
+    return {"stored": stored, "resumed": resumed, "used": invitations, "unused": unused}
+
+
+def record_sweep(keep):
+    command = "sweep tiny.diamond --out sweeps --trials"
+    [ended] = call_json(f"{command} 2")
+    # The time is up as soon as the third trial has begun.
+    [stored] = call_json(f"{command} 3 --for {ended['seconds'] + 0.001:.4f}s")
+    keep()
+    [resumed] = call_json(f"{command} 3")
+    return {"stored": stored, "resumed": resumed}
+
+
+def record_compare(keep):
+    command = "compare tiny.diamond --to loss=0.1 --journal journal.jsonl --seeds"
+    stored = call_json(f"{command} 2")
+    keep()
+    call_json(f"{command} 3")
+    lines = Path("journal.jsonl").read_text().splitlines()
+    return {"stored": stored, "journal": [json.loads(line) for line in lines]}
+
+
+RECORDERS = {
+    "population": partial(record_run, steps=8),
+    "by_loss": partial(record_run, steps=40),
+    "rows": partial(record_run, steps=8),
+    "offload": partial(record_run, steps=8),
+    "served": record_served,
+    "sweep": record_sweep,
+    "compare": record_compare,
+    "sums": partial(record_run, steps=4),  # last, since it leaves JAX in 64 bits
+}
+
+
+def record(folder):
+    """Works in a copy with a random name, which is the only path that Orbax stores."""
+    with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
+        shutil.copytree(folder, ".", dirs_exist_ok=True)
+        shutil.copy(POINTS, ".")
+        expected = RECORDERS[folder.name](
+            lambda: shutil.copytree(".", folder, ignore=LEFT_OUT, dirs_exist_ok=True)
+        )
+    expected["versions"] = {name: metadata.version(name) for name in LIBRARIES}
+    (folder / "expected.json").write_text(json.dumps(expected) + "\n")
+
+
+if __name__ == "__main__":
+    for feature in sys.argv[2:] or RECORDERS:
+        record(Path(sys.argv[1], feature).absolute())

@@ -1,0 +1,164 @@
+"""What a release stored of each feature opens, and goes on as that release did.
+
+`record_features.py` wrote the folders. They are never written again.
+"""
+
+import dataclasses
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from diamond.runtime.checkpoints import identity
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.network.invitation import (
+    format_invitation,
+    read_invitation,
+)
+from tests.helpers.studies import Consortium
+
+RELEASE = "b95044f4"
+TIMINGS = ("seconds", "examples_per_second", "tokens_per_second")
+
+
+@pytest.fixture
+def copy_feature(copy_release):
+    return lambda feature: copy_release(f"{RELEASE}/{feature}")
+
+
+@pytest.fixture
+def copy_trials(copy_feature, monkeypatch):
+    """Copies trials, and reports the versions that trained them.
+
+    Their digests include those versions on purpose, so that an upgrade trains anew.
+    All else in a digest is computed by the code under test.
+    """
+
+    def copy(feature):
+        expected = copy_feature(feature)
+        libraries = SimpleNamespace(version=expected["versions"].__getitem__)
+        monkeypatch.setattr(identity, "metadata", libraries)
+        return expected
+
+    return copy
+
+
+def assert_has(found, expected, place=()):
+    """Asserts that JSON has all that is expected, but for timings and rounding."""
+    if isinstance(expected, dict):
+        for key in expected.keys() - TIMINGS:
+            assert_has(found[key], expected[key], (*place, key))
+    elif isinstance(expected, list):
+        for index, pair in enumerate(zip(found, expected, strict=True)):
+            assert_has(*pair, (*place, index))
+    elif isinstance(expected, float):
+        assert found == pytest.approx(expected, rel=1e-5), place
+    else:
+        assert found == expected, place
+
+
+def read_lines(path):
+    return [json.loads(line) for line in Path(path).read_text().splitlines()]
+
+
+@pytest.mark.parametrize(
+    "feature", ["sums", "population", "by_loss", "rows", "offload", "served"]
+)
+def test_status(feature, copy_feature, call_json):
+    stored = copy_feature(feature)["stored"]
+    [status] = call_json("status", "run", "--format", "json")
+    assert (status["state"], status["step"]) == ("finished", stored["steps"])
+    assert_has(status["evaluation"], stored["metrics"])
+
+
+@pytest.mark.fast_cases("sums")
+@pytest.mark.parametrize(
+    "feature", ["sums", "population", "by_loss", "rows", "offload"]
+)
+def test_a_run_goes_on(feature, copy_feature, call_json):
+    expected = copy_feature(feature)
+    log = Path("run/metrics.jsonl")
+    stored = log.read_text()
+    longer = f"--set=train.steps={expected['resumed']['steps']}"
+    result = call_json("run", "tiny.diamond", "--out=run", longer, "--format=json")
+    assert_has(result, expected["resumed"])
+    # A run that began anew would reach the same losses, but with other timings.
+    assert log.read_text().startswith(stored)
+    assert_has(read_lines(log), expected["log"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("uses_new_invitation", [False, True])
+def test_a_served_run_goes_on(uses_new_invitation, copy_feature, tmp_path, monkeypatch):
+    expected = copy_feature("served")
+    text = Path("tiny.diamond").read_text().replace("steps = 4", "steps = 8")
+    (tmp_path / "study").mkdir()
+    study = Consortium(tmp_path / "study", text, monkeypatch)
+    Path("run").rename(study.run_dir)
+    words = expected["used"]
+    if uses_new_invitation:
+        words[1] = expected["unused"]
+    for site, word in enumerate(words):
+        Path(f"site{site}").rename(study.site_dir(site))
+        Path(f"site{site}.csv").replace(
+            study.site_dir(site).with_name(f"site{site}.csv")
+        )
+        # The port of the recording may be taken. Keys and secret stay as they are.
+        moved = dataclasses.replace(read_invitation(word), address=study.address)
+        study.invitations[site] = format_invitation(moved)
+    admitted = Authority.open(study.run_dir).list_admitted()
+
+    result = study.train()
+    assert_has(dataclasses.asdict(result), expected["resumed"])
+    assert [site.count("resuming from step 4") for site in study.sites] == [1, 1]
+    study.assert_all_have_the_model_of(study.run_dir)
+    still_admitted = admitted.keys() & Authority.open(study.run_dir).list_admitted()
+    assert len(still_admitted) == 2 - uses_new_invitation
+
+
+def test_the_unused_invitation_admits_its_site_once(copy_feature):
+    invitation = read_invitation(copy_feature("served")["unused"])
+    authority = Authority.open(Path("run"))
+    first, second = authority.list_admitted()  # Any two keys will do.
+    site, certificate = authority.enroll(invitation.secret, second)
+    assert site == invitation.site == authority.list_admitted()[certificate] == 1
+    with pytest.raises(RefusedError, match="used already"):
+        authority.enroll(invitation.secret, first)
+
+
+def test_a_sweep_finds_its_trials(copy_trials, call_json):
+    stored = copy_trials("sweep")["stored"]
+    assert [trial["status"] for trial in stored["trials"]][1:] == ["finished", "paused"]
+    # The stored trials have used up this time.
+    [found] = call_json(
+        "sweep", "tiny.diamond", "--out=sweeps", "--for=1s", "--format=json"
+    )
+    assert_has(found, stored)
+    assert found["seconds"] == stored["seconds"]
+
+
+@pytest.mark.slow
+def test_a_sweep_goes_on_with_its_paused_trial(copy_trials, call_json):
+    expected = copy_trials("sweep")
+    logs = sorted(Path("sweeps").glob("*/trial-*/metrics.jsonl"))
+    *ended, paused = (log.read_text() for log in logs)
+    [found] = call_json(
+        "sweep", "tiny.diamond", "--out=sweeps", "--trials=3", "--format=json"
+    )
+    assert_has(found, expected["resumed"])
+    assert [log.read_text() for log in logs[:2]] == ended
+    assert paused and logs[2].read_text().startswith(paused)
+
+
+@pytest.mark.parametrize("seeds", [2, pytest.param(3, marks=pytest.mark.slow)])
+def test_a_comparison_trains_only_the_seeds_that_its_journal_lacks(
+    seeds, copy_trials, call_json
+):
+    expected = copy_trials("compare")
+    command = f"compare tiny.diamond --to loss=0.1 --seeds {seeds} --format json"
+    [found] = call_json(*command.split(), "--journal=journal.jsonl")["schemes"]
+    assert_has(found["trials"][:2], expected["stored"]["schemes"][0]["trials"])
+    # Each training adds a line, after the one that names the format.
+    assert_has(read_lines("journal.jsonl"), expected["journal"][: 1 + seeds])
