@@ -34,7 +34,7 @@ def evaluate_examples(
     metrics = _measure_examples(task, executables, params, data)
     if executables.population is None:
         return _report(task, metrics, data, parts)
-    members = range(metrics["loss"].shape[1])
+    members = range(executables.population.size)
     by_member = (
         jax.tree.map(operator.itemgetter(np.s_[:, i]), metrics) for i in members
     )

@@ -181,7 +181,7 @@ class Task(NamedTuple):
         differentiable_gathers: For each array that the loss passes to `gather_batch`,
             whether it is differentiable with respect to the parameters.
         is_joint: Whether `measure` assigns every example the loss of its entire batch.
-        measures_batches: Whether it does so for the loss or for any other metric.
+        measured_batch: The size of a batch, if it does so for any metric, or else 0.
         batch_template: The user's tree for a batch, or None for a flat dict.
         site_examples: Training set size of each federated site. Empty if all replicas
             sample from the same data.
@@ -222,7 +222,7 @@ class Task(NamedTuple):
     scored_names: tuple[str, ...] = ()
     differentiable_gathers: tuple[bool, ...] = ()
     is_joint: bool = False
-    measures_batches: bool = False
+    measured_batch: int = 0
     batch_template: Any = None
     site_examples: tuple[int, ...] = ()
     variables: ModelVariables | None = None
@@ -240,6 +240,11 @@ class Task(NamedTuple):
     def gathers_batch(self) -> bool:
         """Whether the loss calls `gather_batch`."""
         return bool(self.differentiable_gathers)
+
+    @property
+    def measures_batches(self) -> bool:
+        """Whether an evaluation depends on how the examples are cut into batches."""
+        return bool(self.measured_batch)
 
     def with_optimizer(self, optimizer: optax.GradientTransformation) -> "Task":
         """Returns the task with one optimizer for whole parameters and for shards."""

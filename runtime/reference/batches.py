@@ -49,6 +49,19 @@ def split_batch(batch: Batch, num_shards: int) -> list[Batch]:
     return [{name: splits[name][i] for name in batch} for i in range(num_shards)]
 
 
+def split_held_out(examples: Batch, batch_size: int) -> list[Batch]:
+    """Cuts examples into the nearest number of batches. The last takes what is left.
+
+    Example:
+        >>> split_held_out({"x": np.arange(7)}, 3)
+        [{'x': array([0, 1, 2])}, {'x': array([3, 4, 5, 6])}]
+    """
+    count = max(1, int(count_examples(examples) / batch_size + 0.5))
+    cuts = batch_size * np.arange(1, count)
+    splits = {name: np.split(np.asarray(x), cuts) for name, x in examples.items()}
+    return [{name: splits[name][i] for name in examples} for i in range(count)]
+
+
 def add_example_indices(batch: Batch, shard_index: int = 0) -> Batch:
     """Adds each example's index in the global batch, which seeds its dropout mask.
 

@@ -16,13 +16,14 @@ optimizer, on one device. With x_i the parameters of member i, one step
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
 
 from diamond.compiler.step.task import PREDICTED, Mean, Task
-from diamond.dsl.vocabulary import ByLoss, ByRate, Scheme
+from diamond.dsl.vocabulary import Ensemble, Scheme
 from diamond.runtime.reference import (
     batches,
     ensemble,
@@ -95,18 +96,14 @@ class ReferenceEngine:
         self._restore_rows = make_row_restorer(scheme, task)
         self._check_rows = make_row_finder(scheme, task, evaluates=True)
         axis = next((a for a in self.axes if a.has_separate_models), None)
-        self.ensemble_axis = None if axis is None or axis.is_population else axis
+        self.ensemble_axis = (
+            axis if axis and isinstance(axis.rules[0], Ensemble) else None
+        )
         self.num_models = axis.size if axis else 1
         self._has_stepped = False
-        agreements = (each for axis in self.axes for each in axis.agreements)
-        self._adaptive = next((each for each in agreements if each.adaptive), None)
-        self._rate_course: periods.Course = ()
-        if self._adaptive and isinstance(self._adaptive.adaptive, ByRate):
-            if task.learning_rate is None:
-                raise ValueError("`by_rate` needs an optimizer that the scheme names")
-            self._rate_course = periods.follow_rate(
-                self._adaptive, task.learning_rate, scheme.train.steps
-            )
+        self._periods = periods.Periods(
+            self.axes, task.learning_rate, scheme.train.steps
+        )
 
     def init(self, key: jax.Array) -> ReferenceState:
         """Returns the state at step 0, with identical members except in an ensemble."""
@@ -153,15 +150,12 @@ class ReferenceEngine:
             state = state._replace(variables=jax_ops.as_numpy(tuple(map(init, keys))))
         if self.scheme.train.average is not None:
             state = state._replace(averages=trees)
-        if self._adaptive and isinstance(self._adaptive.adaptive, ByLoss):
-            state = state._replace(period=periods.init(self._adaptive))
+        state = state._replace(period=self._periods.initial_state)
         return state._replace(**overrides)
 
     def periods(self, state: ReferenceState) -> tuple[tuple[int, int], ...]:
         """Returns `(first step, period)` for each known change of the period."""
-        if self._adaptive and state.period is not None:
-            return periods.read_course(self._adaptive, state.period)
-        return self._rate_course
+        return self._periods.read_course(state.period)
 
     def step(
         self, state: ReferenceState, batch: Batch
@@ -210,11 +204,8 @@ class ReferenceEngine:
         # 7. Update the moving average that evaluation uses.
         if train.average is not None:
             state = updates.update_moving_average(state, train.average.decay)
-        for agreement in (axis.agreement_at(state.step) for axis in axes):
-            if isinstance(agreement.adaptive, ByLoss):
-                loss = float(np.mean(losses, dtype=float))
-                period = periods.follow_loss(agreement, state.period, loss, state.step)
-                state = state._replace(period=period)
+        period = self._periods.update(state.period, losses, state.step)
+        state = state._replace(period=period)
         self._has_stepped = True
         metrics = {"loss": np.array(losses).reshape(self.axis_sizes)}
         if self.task.loss_and_aux is not None and self.task.variables is None:
@@ -233,27 +224,21 @@ class ReferenceEngine:
         self, state: ReferenceState, batch: Batch, parts: Sequence[Any]
     ) -> list[dict[str, float]]:
         """Returns the metrics of `batch`, then of each subset indexed by `parts`."""
-        self._check_rows(dict(batch))
         if self.ensemble_axis is None:
-            measure = jax_ops.cached_jit(self.task.measure)
-            return self._report(measure(self.params(state), dict(batch)), batch, parts)
-        [config] = self.ensemble_axis.rules
-        models = self.models(state)
-        outputs = ensemble.measure_ensemble(self.task, models, dict(batch), config)
-        return self._report(outputs, batch, parts)
+            measure = partial(jax_ops.cached_jit(self.task.measure), self.params(state))
+        else:
+            [config], models = self.ensemble_axis.rules, self.models(state)
+            measure = partial(ensemble.measure_ensemble, self.task, config, models)
+        return self._evaluate(measure, batch, parts)
 
     def evaluate_members(
         self, state: ReferenceState, batch: Batch
     ) -> list[dict[str, float]]:
         """Returns the metrics of each member of a population."""
-        self._check_rows(dict(batch))
         measure = jax_ops.cached_jit(self.task.measure)
-        outputs = (measure(model, dict(batch)) for model in self.models(state))
         return [
-            self._report(x, batch, ())[0]
-            if np.isfinite(x["loss"]).all()
-            else {"loss": math.nan}
-            for x in outputs
+            self._evaluate(partial(measure, model), batch, (), may_diverge=True)[0]
+            for model in self.models(state)
         ]
 
     def copy_member(
@@ -262,15 +247,20 @@ class ReferenceEngine:
         """Gives members of a population all state of another one."""
         return population.copy_member(self.axes[0], state, source, targets)
 
-    def _report(
-        self, outputs: Any, batch: Batch, parts: Sequence[Any]
+    def _evaluate(
+        self, measure: Any, batch: Batch, parts: Any, *, may_diverge: bool = False
     ) -> list[dict[str, float]]:
-        values = jax.tree.map(np.asarray, dict(outputs))
+        self._check_rows(dict(batch))
+        size = self.task.measured_batch or batches.count_examples(batch)
+        outputs = [dict(measure(x)) for x in batches.split_held_out(batch, size)]
+        values = jax.tree.map(lambda *each: np.concatenate(each), *outputs)
         predictions = values.pop(PREDICTED, None)
         reports = []
         for rows in (slice(None), *parts):
             means = {k: float(v[rows].mean(dtype=float)) for k, v in values.items()}
             reports.append(self.task.report(means))
+        if may_diverge and not math.isfinite(reports[0]["loss"]):
+            return [{"loss": math.nan}]
         if self.task.score is not None:
             # Metrics that are not means over examples cover only the full batch.
             arrays = {name: np.asarray(array) for name, array in batch.items()}

@@ -23,15 +23,15 @@ from diamond.runtime.reference.vectors import Array, Tree
 
 
 def measure_ensemble(
-    task: Task, models: Sequence[Tree], batch: Batch, config: Ensemble
+    task: Task, config: Ensemble, models: Sequence[Tree], batch: Batch
 ) -> dict[str, Array]:
     """Computes the per-example metrics of the combined prediction.
 
     Args:
         task: The model and loss as pure functions. `task.predictions` must be set.
+        config: Ensemble settings from the scheme.
         models: Each member's parameters.
         batch: Examples to evaluate on.
-        config: Ensemble settings from the scheme.
 
     Returns:
         Arrays with a leading dim of examples, by metric name. For comparison,

@@ -97,7 +97,7 @@ def add_evaluation(task: Task, scheme: Scheme, job: LossEvaluation) -> Task:
         measure=measure,
         report=report_values,
         is_joint=is_joint,
-        measures_batches=bool(by_batch),
+        measured_batch=next(iter(job.shapes.values())).shape[0] if by_batch else 0,
     )
     kinds = {CALLED} if is_ensemble and output_bytes is not None else set()
     if logged and are_exact:

@@ -12,12 +12,13 @@ r(t) until it is reached. `by_loss`, after the n-th window, whose mean loss was 
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from diamond.dsl.vocabulary import ByLoss, ByRate
 from diamond.runtime.reference.timeline import Agreement, ReplicaAxis
 from diamond.runtime.reference.vectors import Array
 
@@ -40,6 +41,39 @@ class LossState(NamedTuple):
     last: float = 0.0
 
 
+class Periods:
+    """The periods of a run. Only `by_loss` has a state: any other's is None."""
+
+    def __init__(self, axes: Sequence[ReplicaAxis], rate: Any, num_steps: int) -> None:
+        self._axes = axes
+        self._course: Course = ()
+        self.initial_state: LossState | None = None
+        self._rule: Any = next(
+            (x for a in axes for x in a.agreements if x.adaptive), None
+        )
+        if self._rule and isinstance(self._rule.adaptive, ByRate):
+            if rate is None:
+                raise ValueError("`by_rate` needs an optimizer that the scheme names")
+            self._course = follow_rate(self._rule, rate, num_steps)
+        elif self._rule:
+            starts = np.full(len(_list_periods(self._rule)), -1, np.int32)
+            starts[-1] = self._rule.rule_start
+            self.initial_state = LossState(starts)
+
+    def read_course(self, state: LossState | None) -> Course:
+        """Returns `(first step, period)` for each known change of the period."""
+        return self._course if state is None else read_course(self._rule, state)
+
+    def update(self, state: Any, losses: Sequence[Array], step: int) -> Any:
+        """Returns the state after the zero-based `step`, given each member's loss."""
+        for rule in (axis.agreement_at(step) for axis in self._axes):
+            if isinstance(rule.adaptive, ByLoss):
+                state = follow_loss(
+                    rule, state, float(np.mean(losses, dtype=float)), step
+                )
+        return state
+
+
 def follow_rate(
     agreement: Agreement, schedule: Callable[[int], Any], num_steps: int
 ) -> Course:
@@ -58,13 +92,6 @@ def follow_rate(
         if not course or course[-1][1] != period:
             course.append((step, period))
     return tuple(course)
-
-
-def init(agreement: Agreement) -> LossState:
-    """Returns the state of `by_loss` before its first step."""
-    starts = np.full(len(_list_periods(agreement)), -1, np.int32)
-    starts[-1] = agreement.rule_start
-    return LossState(starts)
 
 
 def read_course(agreement: Agreement, state: LossState) -> Course:
