@@ -64,8 +64,9 @@ def as_plugin_failure(error: BaseException) -> InvalidSchemeError | None:
     if place is None:
         return None
     file, line = place
-    name, code = file.removeprefix(os.getcwd() + os.sep), linecache.getline(file, line)
-    return _PluginError(f"--plugin {name}:{line}: {reason}\n  {line} | {code.strip()}")
+    name = file.removeprefix(f"{Path.cwd()}{os.sep}")
+    code = linecache.getline(file, line).strip()
+    return _PluginError(f"--plugin {name}:{line}: {reason}\n  {line} | {code}")
 
 
 def _find_plugin_line(error: Exception, files: set[str]) -> tuple[str, int] | None:
