@@ -14,6 +14,7 @@ from flax import nnx
 import diamond
 from benchmarks.interleave import Ratio, compared
 from diamond.runtime.training.loop import train
+from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
 
@@ -48,7 +49,9 @@ def measure() -> Ratio:
 
         def in_a_run() -> float:
             with open_run(Path(folder, str(next(numbers))), "own") as run:
-                result = train(program, data, TrainingSchedule(STEPS), run)
+                result = train(
+                    MeshEngine(program, data), data, TrainingSchedule(STEPS), run
+                )
             assert result.steps_per_second is not None
             return STEPS / result.steps_per_second
 

@@ -18,13 +18,12 @@ from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.failures import Failure, RunError
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.processes import ALONE
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.training.lineage import trace_schedule
 from diamond.runtime.training.metrics import read_records
-from diamond.runtime.training.population import Selection
 from diamond.runtime.training.saved_weights import read_weights
 from diamond.runtime.training.session import open_session
+from diamond.runtime.training.stack import open_engine
 from tests.test_resume import arrays
 
 RATE = "train.optimizer.lr"
@@ -190,8 +189,8 @@ def test_a_member_with_an_infinite_moment_is_not_the_best() -> None:
     adam, *rest = state.optimizer.inner
     adam = adam._replace(nu=jax.tree.map(lambda x: x.at[0].set(np.inf), adam.nu))
     state = state._replace(optimizer=state.optimizer._replace(inner=(adam, *rest)))
-    selection = Selection(scheme, session.program, session.data, ALONE, print)
-    assert selection.describe(state) == {"member": 1}  # The weights are all equal.
+    # The weights are all equal.
+    assert open_engine(session).describe_state(state) == {"member": 1}
 
 
 @pytest.mark.slow

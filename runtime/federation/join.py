@@ -178,9 +178,7 @@ class _Site:
         watched = ProgressLink(guard, study, self._log, self._progress)
         try:
             with explain_out_of_memory(lambda: study.session.plan):
-                RoundMember(
-                    self._duties, study.island, watched, study.session.passes
-                ).run()
+                RoundMember(self._duties, study.island, watched, study.session).run()
             finish = link.receive()
         except FinishedError as finished:
             [finish] = finished.args

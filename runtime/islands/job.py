@@ -27,8 +27,8 @@ from diamond.runtime.islands.messages import MEASURED, NON_FINITE, Message
 from diamond.runtime.processes import ALONE
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.checkpointer import Checkpointer
+from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.session import Session
-from diamond.runtime.training.site_metrics import make_evaluate_fn
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
 
@@ -98,15 +98,14 @@ class Job:
 
         The message's metrics are empty if there is no held-out data.
         """
-        data, task = self.session.data, self.session.task
+        data = self.session.data
         examples = data.held_out()
         report = {"kind": MEASURED, "step": step, "metrics": {}}
         if len(next(iter(examples.values()))) == 0:
             return Message(report)
-        if evaluate_sites := make_evaluate_fn(program, data, task, ALONE):
-            metrics, sites = evaluate_sites(state, examples)
-            return Message(report | {"metrics": metrics, "sites": list(sites)})
-        return Message(report | {"metrics": program.evaluate(state, examples)})
+        metrics, sites = MeshEngine(program, data).evaluate(state, examples)
+        by_site = {"sites": list(sites)} if sites else {}
+        return Message(report | {"metrics": metrics} | by_site)
 
     def find_start(self) -> tuple[int, int]:
         """Returns `(step, clock)` of the latest checkpoint, or `(0, 0)` without one.

@@ -95,7 +95,8 @@ def compile_member(
     warm_up_island(island, job.read_shard(0))
 
     def train(current_job: Job, link: Link) -> None:
-        RoundMember(SharedDuties(current_job, island.program), island, link).run()
+        duties = SharedDuties(current_job, island.program)
+        RoundMember(duties, island, link, session).run()
 
     return train
 

@@ -29,8 +29,8 @@ from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.trial import Status, Trial
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
-from diamond.runtime.training.site_metrics import make_evaluate_fn
 from diamond.runtime.training.skipped_batches import NonFiniteError
+from diamond.runtime.training.stack import open_engine
 from diamond.runtime.training.stop_requests import PAUSED
 
 # Before this share of its steps, a trial with a high rate often looks worse than it is.
@@ -191,11 +191,7 @@ class Slice(Progress):
         if step != self._trial.step:
             program, data = session.program, session.data
             state = reader.restore(step, program.abstract_state)
-            evaluate = make_evaluate_fn(program, data, session.task, session.peers)
-            if evaluate is None:
-                metrics = program.evaluate(state, data.held_out())
-            else:
-                metrics = evaluate(state, data.held_out()).overall
+            metrics = open_engine(session).evaluate(state, data.held_out()).overall
             self._note_value(step, metrics[self._search.metric])
 
     def _end(self, status: Status, reason: str | None = None) -> None:

@@ -26,6 +26,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.build import build_program
+from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Batch, Params, Task
 from diamond.dsl.vocabulary import Distill, Scheme
 from diamond.dsl.vocabulary.scheme import student_of
@@ -33,44 +34,37 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.reference.ensemble import predict_ensemble
 from diamond.runtime.tasks.task import make_task
-from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.engine import Engine, Evaluation, Outputs
 
 TEACHER_KEY = "members"  # Batch key under which the loss receives z.
 
 
-@dataclass(frozen=True, slots=True)
-class Student:
-    """An `Engine` that adds the teacher logits z to each training batch.
+@dataclass
+class Student(Engine):
+    """Adds the teacher logits z to each training batch.
 
     Attributes:
-        engine: Trains with the distillation loss, on batches that include z.
+        trainer: Trains with the distillation loss, on batches that include z.
         evaluator: Evaluates against the true labels, on batches without z.
         teacher_logits: Computes z, of shape `[examples, ..., classes]`, for a batch.
     """
 
-    engine: Engine
-    evaluator: Engine
+    trainer: Program | ReferenceEngine
+    evaluator: Program | ReferenceEngine
     teacher_logits: Callable[[Mapping[str, Any]], Any]
 
     def init(self, key: jax.Array) -> Any:
-        """Returns the student's initial state."""
-        return self.engine.init(key)
-
-    def step(
-        self, state: Any, batch: Mapping[str, Any]
-    ) -> tuple[Any, Mapping[str, Any]]:
-        """Labels `batch` with the ensemble, then takes one training step."""
-        return self.engine.step(
-            state, {**batch, TEACHER_KEY: self.teacher_logits(batch)}
-        )
-
-    def evaluate(self, state: Any, data: Mapping[str, Any]) -> dict[str, float]:
-        """Returns the student's metrics against the true labels of `data`."""
-        return self.evaluator.evaluate(state, dict(data))
+        return self.trainer.init(key)
 
     def is_compiled(self, state: Any) -> bool:
-        """Returns whether the next training step is already compiled."""
-        return self.engine.is_compiled(state)
+        return self.trainer.is_compiled(state)
+
+    def step(self, state: Any, batch: Mapping[str, Any]) -> tuple[Any, Outputs]:
+        labelled = {**batch, TEACHER_KEY: self.teacher_logits(batch)}
+        return self.trainer.step(state, labelled)
+
+    def evaluate(self, state: Any, examples: Mapping[str, Any]) -> Evaluation:
+        return Evaluation(self.evaluator.evaluate(state, dict(examples)))
 
 
 def compile_student(
@@ -114,11 +108,13 @@ def compile_student(
     # device.
     sharding = trainer.executables.batch_shardings[TEACHER_KEY]
     compiled_teacher = jax.jit(predict_teacher, out_shardings=sharding)
-    return Student(
+    student = Student(
         trainer,
         evaluator,
         lambda batch: compiled_teacher(member_params, dict(evaluator.shard(batch))),
     )
+    student.rows = trainer.rows
+    return student
 
 
 def make_reference_student(

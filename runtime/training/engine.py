@@ -1,65 +1,213 @@
-"""The interface between the training loop and the code that computes a step.
+"""All that a training loop knows of what it trains, and the steps that it takes.
 
-It has three implementations: `Program`, the compiled JAX program that runs on a device
-mesh, `ReferenceEngine`, a slow NumPy simulation used to verify it, and `Student`, which
-wraps either for distillation.
+A `Backend` computes: `MeshEngine` with a compiled program, `NumpyEngine` with the
+reference engine. What acts between steps is a `Wrapper` of one, and `stack.py` puts
+them together.
 """
 
-from collections.abc import Mapping
-from typing import Any, Protocol
+import contextlib
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple, Protocol
 
 import jax
 
-from diamond.compiler.program.program import Program
-from diamond.runtime.data import Batch, DataError, Dataset
-from diamond.runtime.training.skipped_batches import SkippedBatches
+from diamond.compiler.plan import Plan, TensorSpec
+from diamond.compiler.plan.exchanges import Course
+from diamond.runtime.checkpoints.identity import Meta
+from diamond.runtime.data import Batch, Dataset, Prefetcher
+from diamond.runtime.data.dataset import ALL_ROWS
+from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.processes.arrays import average_local_shards
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.lineage import Numbers
+from diamond.runtime.training.metrics import Metrics, Record
+from diamond.runtime.training.session import Session
+
+Outputs = Mapping[str, Any]
+# Stops the clock once all steps so far are logged, and gives a function to log with.
+Pause = Callable[[], AbstractContextManager[Callable[[Record], None]]]
+
+
+class MisfitError(DataError):
+    """The examples are readable, but more than the scheme's settings have room for."""
+
+
+class Evaluation(NamedTuple):
+    """Held-out metrics. A site without held-out examples has an empty dict."""
+
+    overall: Metrics
+    per_site: Sequence[Metrics] = ()
 
 
 class Engine(Protocol):
-    """Initializes, trains and evaluates a model.
+    """Initializes, trains and evaluates a model. All processes call it together.
 
     The state is a checkpointable pytree with at least `params` and `step`, the number
     of steps taken. `step` lives on the host, so reading it never waits for a device.
+
+    Attributes:
+        rows: The part of each batch that this process needs.
+        step_examples: The examples that a step trains on, if not those of its batch.
+        frozen_tensors: Parameters that no step changes.
+        may_diverge: Whether parts of a healthy state may be non-finite.
+        devices: All that take part in a step.
+        logs_every_step: Whether a step takes so long that it is logged at once.
     """
+
+    rows: slice = ALL_ROWS
+    step_examples: int | None = None
+    frozen_tensors: Sequence[TensorSpec] = ()
+    may_diverge: bool = False
+    devices: Sequence[jax.Device] = ()
+    logs_every_step: bool = False
 
     def init(self, key: jax.Array) -> Any:
         """Returns the state at step 0, with parameters initialized from a PRNG key."""
 
-    def step(self, state: Any, batch: Batch) -> tuple[Any, Mapping[str, Any]]:
-        """Takes one training step, possibly asynchronously.
+    def prepare(self, batch: Batch) -> Any:
+        """Readies a batch for `step`, in another thread. May raise `MisfitError`."""
+        return batch
 
-        Args:
-            state: The current state. May be donated, so it must not be used again.
-            batch: Named arrays with a leading batch dim.
-
-        Returns:
-            The next state and a dict of training metrics. Its `"loss"` entry is an
-            array with one loss per replica.
-        """
-
-    def evaluate(self, state: Any, data: Batch) -> dict[str, float]:
-        """Returns metrics over `data`, which may hold any number of examples."""
+    def begin_step(self, state: Any, pause: Pause) -> Any:
+        """Returns the state to step from. It sees each, also after a rollback."""
+        return state
 
     def is_compiled(self, state: Any) -> bool:
-        """Returns whether the next step can run without compiling first.
+        """Whether the next step needs no compiling, as each kind of step does once."""
 
-        This can become False again, since steps that communicate differently use
-        different executables.
+    def step(self, state: Any, batch: Any) -> tuple[Any, Outputs]:
+        """Returns the next state and arrays of metrics, which may not be ready yet.
+
+        `state` may be donated. The metric `"loss"` has one value per replica.
         """
 
+    def is_done(self, state: Any) -> bool | None:
+        """Whether training ends with this state, or None if only the steps decide."""
+        return None
 
-def read_batch(
-    engine: Engine, data: Dataset, skipped: SkippedBatches, step: int
-) -> Any:
-    """Returns the batch of a later step, with the routes of its rows under `rows`.
+    def evaluate(self, state: Any, examples: Batch) -> Evaluation:
+        """Returns the metrics of the held-out examples. May raise `MisfitError`."""
+
+    def read_outputs(
+        self, pending: Mapping[int, Outputs], names: Sequence[str]
+    ) -> dict[int, list[float]]:
+        """Returns, for each step, the number to log for each of its named outputs."""
+        return {
+            step: [average_local_shards(outputs[name]) for name in names]
+            for step, outputs in pending.items()
+        }
+
+    def count_bytes(self, step: int) -> Mapping[str, int] | None:
+        """Returns what a device sent in a zero-based step, by axis, if it is known."""
+        return None
+
+    def describe_step(self, step: int) -> Record:
+        """Returns more fields for the log's record of a zero-based step."""
+        return {}
+
+    def describe_state(self, state: Any) -> Meta:
+        """Returns more fields for the manifest of a state's checkpoint."""
+        return {}
+
+    def conclude(self, state: Any, run: RunDirectory, step: int) -> dict[str, Any]:
+        """Returns more fields for the result of a run whose model is that of `step`."""
+        return {}
+
+    def plan_resharding(self, saved: Meta, meta: Meta) -> tuple[Plan, Plan] | None:
+        """Returns a checkpoint's plan and this run's, if their shards may differ."""
+        return None
+
+    def reset_exchanges(self, state: Any, paths: set[str]) -> Any:
+        """Restarts the exchanges and averages under `paths` from the state's params."""
+        raise SetupError(
+            "the reference engine cannot reinitialize exchanges: resume with the "
+            "original settings, or choose another output directory"
+        )
+
+
+class Backend(Engine, Protocol):
+    """An engine with what its wrappers need. A member is one of several models."""
+
+    def periods(self, state: Any) -> Course:
+        """Returns `(first step, period)` for each known change of the period."""
+
+    def recount_bytes(self, state: Any) -> None:
+        """Has `count_bytes` go by the periods that are chosen up to `state`."""
+
+    def evaluate_members(self, state: Any, examples: Batch) -> list[Metrics]:
+        """Returns the metrics of each member."""
+
+    def copy_member(self, state: Any, source: int, targets: Sequence[int]) -> Any:
+        """Gives some members all state of another one."""
+
+    def stack_optimizers(self, state: Any) -> Any:
+        """Returns the optimizer's state as arrays `[members, ...]`."""
+
+    def write_numbers(self, state: Any, numbers: Sequence[Numbers]) -> Any:
+        """Sets the numbers that each member's optimizer keeps in its state."""
+
+    def distill(self, session: Session, state: Any) -> Engine:
+        """Returns the engine of a student that learns from the members."""
+
+
+class Wrapper:
+    """A backend that is another one in all that its subclass does not define."""
+
+    def __init__(self, engine: Backend) -> None:
+        self.engine = engine
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.engine, name)
+
+
+class Step(NamedTuple):
+    """A step that has been dispatched. The next one may donate its state."""
+
+    state: Any
+    outputs: Outputs
+    prefetcher: Prefetcher[Any]
+
+
+def iter_steps(
+    engine: Engine,
+    data: Dataset,
+    state: Any,
+    stop: int,
+    batch_index: Callable[[int], int] = lambda step: step,
+    pause: Pause = lambda: contextlib.nullcontext(lambda record: None),
+    around: Callable[[Any], AbstractContextManager[Any]] = contextlib.nullcontext,
+) -> Generator[Step]:
+    """Steps whenever it is advanced, up to `stop` or until the engine is done.
+
+    Close it to end the thread that reads ahead.
+
+    Args:
+        engine: Takes the steps.
+        data: Has the batches.
+        state: The state to start from.
+        stop: The number of the last step.
+        batch_index: Maps a zero-based step to its batch.
+        pause: Is given to what acts between steps.
+        around: Maps a state to the context in which its step is dispatched.
 
     Raises:
-        DataError: If the rows do not fit, so that the loop saves the steps before.
+        DataError: Once the steps before a batch that cannot be used are taken.
     """
-    batch = data.batch_at(skipped.batch_index(step))
-    if not (isinstance(engine, Program) and engine.plan.tables):
-        return batch
-    try:
-        return engine.shard(batch)
-    except ValueError as error:
-        raise DataError(f"in step {step + 1:,}, {error}") from error
+
+    def read(step: int) -> Any:
+        batch = data.batch_at(batch_index(step))
+        try:
+            return engine.prepare(batch)
+        except MisfitError as error:
+            raise MisfitError(f"in step {step + 1:,}, {error}") from error
+
+    prefetcher = Prefetcher(read, int(state.step), stop)
+    with prefetcher as batches:
+        for batch in batches:
+            state = engine.begin_step(state, pause)
+            with around(state):
+                state, outputs = engine.step(state, batch)
+            yield Step(state, outputs, prefetcher)
+            if engine.is_done(state):
+                return

@@ -10,50 +10,40 @@ with its own data, as in federated learning.
 """
 
 import contextlib
-import functools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from diamond.compiler.program.program import Program
-from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.runtime.console.progress import (
     UNKNOWN_WORK,
     ExampleWork,
     NoProgress,
     Progress,
 )
-from diamond.runtime.data import Batch, DataError, Dataset, Prefetcher
+from diamond.runtime.data import DataError, Dataset, LocalDataset
 from diamond.runtime.failures import RunError, RunInterruptedError
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.processes.peers import fail_together, gather_results
+from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.sums.passes import Passes
 from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.engine import Engine, read_batch
+from diamond.runtime.training.engine import Engine, Evaluation, iter_steps
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import (
     CONVERGED,
-    NOT_CONVERGED,
+    MetricsCallback,
     MetricsLog,
     NullMetricsLog,
     format_metrics,
 )
-from diamond.runtime.training.population import Selection
 from diamond.runtime.training.profiler import Profiler
 from diamond.runtime.training.restorer import Restorer
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
-from diamond.runtime.training.site_metrics import (
-    EvaluateFn,
-    Evaluation,
-    find_worst_site,
-)
-from diamond.runtime.training.skipped_batches import NonFiniteError
+from diamond.runtime.training.site_metrics import find_worst_site
+from diamond.runtime.training.skipped_batches import DivergedError, NonFiniteError
 from diamond.runtime.training.stop_requests import StopRequests
 
 
@@ -66,13 +56,10 @@ def train(
     meta: Mapping[str, Any] | None = None,
     progress: Progress | None = None,
     peers: Peers = ALONE,
-    evaluate: EvaluateFn | None = None,
-    open_log: Callable[[Path, int], MetricsLog] = MetricsLog,
+    log_to: MetricsCallback | None = None,
     name: str | None = None,
     inputs: Mapping[str, Any] | None = None,
     work: ExampleWork = UNKNOWN_WORK,
-    passes: Passes | None = None,
-    selection: Selection | None = None,
 ) -> TrainingResult:
     """Trains to completion, resuming from the latest checkpoint if there is one.
 
@@ -84,14 +71,10 @@ def train(
         meta: Result of `describe_run`, stored in checkpoints and checked on resume.
         progress: Progress reporter. Silent by default.
         peers: The process group. Only rank 0 writes the metrics log.
-        evaluate: Maps `(state, held_out)` to overall and per-site metrics. By default,
-            `engine.evaluate` provides the overall metrics only.
-        open_log: Opens the metrics log, given its path and the step to resume from.
+        log_to: Receives the numbers of each record of the log.
         name: If given, the run is described anew once its checkpoint is accepted.
         inputs: `Session.inputs`, to keep beside the checkpoints that they belong to.
         work: What an example amounts to, for reporting the throughput.
-        passes: The host's part of each step, if the model learns by sums.
-        selection: The host's part of a population.
 
     Returns:
         The final metrics and the location of the final checkpoint.
@@ -102,17 +85,20 @@ def train(
         RunInterruptedError: After saving a checkpoint on a stop signal.
         SetupError: If the checkpoint is incompatible, or a new one would not fit.
     """
-
-    def evaluate_overall(state: Any, held_out: Batch) -> Evaluation:
-        return Evaluation(engine.evaluate(state, held_out))
-
     progress = progress or NoProgress()
     batch_size = next(iter(dataset.example_shapes().values())).shape[0]
-    batch_size = passes.columns.num_rows if passes else batch_size
+    batch_size = engine.step_examples or batch_size
     fingerprint = dataset.fingerprint
-    frozen = find_frozen_tensors(engine.plan) if isinstance(engine, Program) else ()
+    if peers.num_processes > 1:
+        dataset = LocalDataset(dataset, engine.rows)
     checkpointer = Checkpointer(
-        run, fingerprint, inputs or {}, peers, progress.note, frozen, bool(selection)
+        run,
+        fingerprint,
+        inputs or {},
+        peers,
+        progress.note,
+        engine.frozen_tensors,
+        engine.may_diverge,
     )
     restorer = Restorer(
         engine,
@@ -137,7 +123,15 @@ def train(
         log: MetricsLog | NullMetricsLog = NullMetricsLog()
         with fail_together(peers):
             if peers.rank == 0:
-                log = stack.enter_context(open_log(run.metrics, step))
+                log = stack.enter_context(
+                    MetricsLog(
+                        run.metrics,
+                        step,
+                        engine.count_bytes,
+                        log_to,
+                        engine.describe_step,
+                    )
+                )
                 if name is not None:
                     run.write_info(name, schedule.total_steps, schedule.stop)
         if not changes:  # Otherwise the checkpoint needs the inputs that it has.
@@ -148,6 +142,7 @@ def train(
         # It is sent as pairs because JSON would turn integer keys into strings.
         evaluations = peers.run_on_first(lambda: list(log.evaluations.items()))
         loss_tracker = LossTracker(
+            engine,
             log,
             progress,
             peers,
@@ -155,7 +150,6 @@ def train(
             schedule.log_every,
             work,
             schedule.min_loss_steps,
-            selection.read_outputs if selection else None,
         )
         profiler = Profiler(
             run.profile if schedule.profiles else None,
@@ -182,13 +176,10 @@ def train(
             stop_requests=StopRequests(
                 schedule, signals, consensus, restorer.skipped, peers.num_processes
             ),
-            passes=passes,
-            selection=selection,
-            evaluate=evaluate or evaluate_overall,
             controller=RunController(
                 schedule, dict(evaluations), checkpointer.saved_steps, restorer.skipped
             ),
-        ).run(state)
+        ).run(state, run)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -207,13 +198,10 @@ class _Loop:
     peers: Peers
     signals: SignalListener
     stop_requests: StopRequests
-    passes: Passes | None
-    selection: Selection | None
-    evaluate: EvaluateFn
     controller: RunController
     check_until: int = 0  # Up to this step, the state is checked after every step.
 
-    def run(self, state: Any) -> TrainingResult:
+    def run(self, state: Any, run: RunDirectory) -> TrainingResult:
         """Trains to the end, rolling back on non-finite values if so configured."""
         first_step = int(state.step)
         store = self.checkpointer.store
@@ -226,7 +214,8 @@ class _Loop:
             except NonFiniteError as error:
                 if self.schedule.non_finite == "stop":
                     saved = self.checkpointer.describe_latest()
-                    raise RunError(f"{error}, so training stopped; {saved}") from None
+                    sequel = f", so training stopped; {saved}"
+                    raise DivergedError(str(error), sequel) from None
                 # The traceback refers to the diverged state. Free that state before
                 # restoring, since two of them may not fit in memory.
                 failure = error.with_traceback(None)
@@ -249,6 +238,7 @@ class _Loop:
             # Metrics read back from the JSON log have None for non-finite values.
             best_metrics={k: math.nan if v is None else v for k, v in best.items()},
             sites=tuple(evaluation.per_site),
+            **self.engine.conclude(state, run, store.best_step or step),
         )
 
     def _run_steps(self, state: Any) -> tuple[Any, Evaluation]:
@@ -260,18 +250,22 @@ class _Loop:
         step = int(state.step)
         self.progress.start(step, self.schedule.total_steps)
         # A run that has already stopped early must not continue when it is resumed.
-        has_ended = self._should_stop_early() or self._is_done(state)
+        has_ended = self._should_stop_early() or self.engine.is_done(state)
         end = step if has_ended else self.schedule.total_steps
-        prefetcher = Prefetcher(self._read_batch, step, end)
+        batch_index, pause = self.restorer.skipped.batch_index, self.loss_tracker.pause
+        steps = iter_steps(
+            self.engine, self.dataset, state, end, batch_index, pause, self._dispatch
+        )
         final_evaluation = None
         try:
-            with prefetcher as batches:
-                for batch in batches:
-                    state = self._dispatch_step(state, batch)
+            with contextlib.closing(steps):
+                for state, outputs, prefetcher in steps:
                     step = int(state.step)
+                    self.loss_tracker.add(step, outputs)
+                    self.profiler.finish_if_due(state)
                     if step <= self.check_until:
                         self.checkpointer.check_finite(state)
-                    if self._is_done(state):
+                    if self.engine.is_done(state):
                         self.log.write({"step": step, CONVERGED: True})
                         break
                     due = self.controller.find_due(step - 1, step)
@@ -285,8 +279,6 @@ class _Loop:
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
             self._save_and_wait(state)
-            if self.passes and not self._is_done(state):
-                self.progress.note(NOT_CONVERGED)
             with self.signals.exit_immediately():
                 return state, final_evaluation or self._evaluate(state)
         except DataError as error:
@@ -296,18 +288,10 @@ class _Loop:
                 self._save(state)
             raise RunError(f"{error}; {self.checkpointer.describe_latest()}") from error
 
-    def _is_done(self, state: Any) -> bool:
-        return self.passes is not None and self.passes.is_done(state)
-
-    def _read_batch(self, step: int) -> Any:
-        return read_batch(self.engine, self.dataset, self.restorer.skipped, step)
-
-    def _dispatch_step(self, state: Any, batch: Batch) -> Any:
-        """Dispatches the next step, then waits for the previous one to finish."""
+    @contextlib.contextmanager
+    def _dispatch(self, state: Any) -> Iterator[None]:
+        """Surrounds the dispatch of the step that follows `state`."""
         step = int(state.step)
-        self.schedule.before_step(state)
-        if self.selection:
-            state = self.selection.before_step(state, self.loss_tracker)
         with self.profiler.record_step(state), contextlib.ExitStack() as stack:
             if not self.engine.is_compiled(state):
                 stack.enter_context(self.loss_tracker.stopwatch.paused())
@@ -317,14 +301,7 @@ class _Loop:
                 if step == (self.checkpointer.latest_step or 0):
                     self.checkpointer.wait()
                     stack.enter_context(self.signals.exit_immediately())
-            if not self.passes:
-                state, outputs = self.engine.step(state, batch)
-        if self.passes:  # Compiling takes no time beside a pass, which is no pause.
-            gather = functools.partial(gather_results, self.peers)
-            state, outputs = self.passes.step(state, batch, self.engine.step, gather)
-        self.loss_tracker.add(step + 1, outputs, logs_now=self.passes is not None)
-        self.profiler.finish_if_due(state)
-        return state
+            yield
 
     def _evaluate(self, state: Any) -> Evaluation:
         """Returns and logs the held-out metrics, and saves a new best state."""
@@ -336,7 +313,7 @@ class _Loop:
             return Evaluation({})
         step = int(state.step)
         with self.loss_tracker.stopwatch.paused():
-            metrics, site_metrics = self.evaluate(state, held_out)
+            metrics, site_metrics = self.engine.evaluate(state, held_out)
         # With nothing left to train, new settings belong to no checkpoint.
         if not (
             self.restorer.restarts_comparison and step == self.restorer.resumed_step
@@ -363,8 +340,8 @@ class _Loop:
         step = int(state.step)
         if step != self.checkpointer.latest_step:
             with self.loss_tracker.stopwatch.paused():
-                best = self.selection.describe(state) if self.selection else {}
-                self.checkpointer.save(state, self.restorer.make_meta(step) | best)
+                meta = self.restorer.make_meta(step) | self.engine.describe_state(state)
+                self.checkpointer.save(state, meta)
             self.controller.record_save(step)
             self.controller.skipped.num_rollbacks = 0
 

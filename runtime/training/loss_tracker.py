@@ -6,8 +6,9 @@ batches, after the next step has already been dispatched. As a result, a non-fin
 is detected up to `log_every` steps late.
 """
 
+import contextlib
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,21 +17,9 @@ import numpy as np
 
 from diamond.runtime.console.progress import ExampleWork, Progress, Stopwatch
 from diamond.runtime.processes import Peers
-from diamond.runtime.processes.arrays import average_local_shards
-from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog
+from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog, Record
 from diamond.runtime.training.skipped_batches import NonFiniteError
-
-StepOutputs = Mapping[int, Mapping[str, Any]]
-ReadOutputs = Callable[[StepOutputs, Sequence[str]], dict[int, list[float]]]
-
-
-def _average_outputs(
-    steps: StepOutputs, names: Sequence[str]
-) -> dict[int, list[float]]:
-    return {
-        step: [average_local_shards(outputs[name]) for name in names]
-        for step, outputs in steps.items()
-    }
 
 
 @dataclass
@@ -38,6 +27,7 @@ class LossTracker:
     """Buffers the outputs of training steps and periodically logs their means.
 
     Attributes:
+        engine: Turns the outputs of steps into numbers.
         log: Receives one record per flush.
         progress: Receives the completed steps, mean loss and throughput.
         peers: The process group. All ranks must flush at the same steps.
@@ -46,10 +36,10 @@ class LossTracker:
         work: Gives the throughput in tokens and as a share of the devices' peak.
         min_steps: Fewest steps whose mean may leave this process. Until there are so
             many, the log has the mean of the other processes.
-        read_outputs: Turns the outputs of steps into numbers. By default, their means.
         stopwatch: Times the steps. Pause it to exclude other work from the throughput.
     """
 
+    engine: Engine
     log: MetricsLog | NullMetricsLog
     progress: Progress
     peers: Peers
@@ -57,7 +47,6 @@ class LossTracker:
     log_every: int
     work: ExampleWork
     min_steps: int = 1
-    read_outputs: ReadOutputs | None = None
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
     # Unread outputs, keyed by step.
     _pending: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -65,15 +54,12 @@ class LossTracker:
     _steps_since_lap: int = 0
     _examples_per_second: float = 0.0
 
-    def add(
-        self, step: int, outputs: Mapping[str, Any], *, logs_now: bool = False
-    ) -> None:
+    def add(self, step: int, outputs: Mapping[str, Any]) -> None:
         """Buffers a newly dispatched step, flushing the earlier ones if they are due.
 
         Args:
             step: One-based index of the step. Steps must be added consecutively.
             outputs: Arrays for `"loss"` and any auxiliary metrics, possibly not ready.
-            logs_now: Whether the step has finished, and is to be logged at once.
         """
         self._steps_since_lap += 1
         if self._pending:
@@ -86,8 +72,15 @@ class LossTracker:
             is_ready = not hasattr(loss, "is_ready") or loss.is_ready()
             self.flush(steps_in_flight=0 if is_ready else 1)
         self._pending[step] = dict(outputs)
-        if logs_now:
+        if self.engine.logs_every_step:
             self.flush()
+
+    @contextlib.contextmanager
+    def pause(self) -> Iterator[Callable[[Record], None]]:
+        """Flushes, and leaves the block out of the throughput. It is a `Pause`."""
+        self.flush()
+        with self.stopwatch.paused():
+            yield self.log.write
 
     def flush(self, steps_in_flight: int = 0) -> None:
         """Waits for the buffered steps and logs their mean over steps and processes.
@@ -103,7 +96,7 @@ class LossTracker:
         steps = list(self._pending)
         aux_names = [name for name in self._pending[steps[0]] if name != "loss"]
         names = ["loss", *aux_names]
-        values = (self.read_outputs or _average_outputs)(self._pending, names)
+        values = self.engine.read_outputs(self._pending, names)
         non_finite = [step for step in steps if not math.isfinite(values[step][0])]
         # The loss of a single step would tell other sites too much of its few examples.
         self._unreported += values.values()

@@ -49,7 +49,7 @@ class MetricsLog:
         resume_step: The step from which training resumes. Later records are dropped,
             because their steps will be repeated.
         count_bytes: Maps a zero-based step to the bytes sent per device, by mesh axis.
-            If None, `sent_bytes` is not added to the records.
+            If it gives None, `sent_bytes` is not added to the records.
         callback: Optional function that receives the numbers of each record.
         describe_step: Maps a zero-based step to more fields of its training record.
 
@@ -75,9 +75,9 @@ class MetricsLog:
         self,
         path: Path,
         resume_step: int,
-        count_bytes: Callable[[int], Mapping[str, int]] | None = None,
+        count_bytes: Callable[[int], Mapping[str, int] | None] = lambda step: None,
         callback: MetricsCallback | None = None,
-        describe_step: Callable[[int], Record] | None = None,
+        describe_step: Callable[[int], Record] = lambda step: {},
     ) -> None:
         self._path = path
         self._count_bytes = count_bytes
@@ -141,12 +141,12 @@ class MetricsLog:
         Raises:
             RunError: If writing fails.
         """
-        if "loss" in record and self._count_bytes:
+        if "loss" in record and self._count_bytes(record["step"] - 1) is not None:
             for step in range(self._num_counted_steps, record["step"]):
                 self.sent_bytes.update(self._count_bytes(step))
             self._num_counted_steps = record["step"]
             record = {**record, "sent_bytes": dict(self.sent_bytes)}
-        if "loss" in record and self._describe_step:
+        if "loss" in record:
             record = record | self._describe_step(record["step"] - 1)
         seconds = round(time.monotonic() - self._start_time, 3)
         with wrap_os_errors(f"{self._path} cannot be written", RunError):

@@ -7,15 +7,14 @@ members as they were judged.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.program.program import Program
-from diamond.compiler.step.varied_state import read_numbers, replace_numbers
+from diamond.compiler.step.varied_state import read_numbers
 from diamond.dsl.vocabulary import Population, Range, Scheme
 from diamond.dsl.vocabulary.evaluation import Best, is_lower_better
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
@@ -27,15 +26,15 @@ from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.engine import Backend, Evaluation, Outputs, Pause, Wrapper
 from diamond.runtime.training.lineage import (
     MEMBER_KEY,
     ROUND_KEY,
     Numbers,
+    read_lineage,
 )
-from diamond.runtime.training.loss_tracker import LossTracker, StepOutputs
 from diamond.runtime.training.metrics import Metrics, Record
-from diamond.runtime.training.site_metrics import Evaluation
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
@@ -91,12 +90,12 @@ def pair_members(ranking: Sequence[int], size: int, count: int) -> dict[int, int
     return {member: best[index % len(best)] for index, member in enumerate(worst)}
 
 
-class Selection:
-    """The host's part of a run with a population. All processes must call it together.
+class Selection(Wrapper):
+    """An engine that holds rounds, and whose model is the best member of a population.
 
     Args:
+        engine: Trains all members.
         scheme: A scheme with a population.
-        engine: Trains it.
         data: Has the held-out examples.
         peers: The process group.
         note: Receives a line for each replaced member.
@@ -105,14 +104,12 @@ class Selection:
         InvalidSchemeError: If no examples are held out.
     """
 
+    may_diverge = True  # It is the best member that has to be finite.
+
     def __init__(
-        self,
-        scheme: Scheme,
-        engine: Program | ReferenceEngine,
-        data: Dataset,
-        peers: Peers,
-        note: LogFn,
+        self, engine: Backend, scheme: Scheme, data: Dataset, peers: Peers, note: LogFn
     ) -> None:
+        super().__init__(engine)
         [(axis, self._config)] = iter_strategies(scheme, Population)
         if not count_held_out(data):
             raise InvalidSchemeError(
@@ -122,7 +119,7 @@ class Selection:
         self._size, self._seed = axis.size, scheme.train.seed
         self._count = self._config.count_replaced(axis.size)
         self._ranges = [x for x in scheme.vary if isinstance(x, Range)]
-        self._engine, self._peers, self._note = engine, peers, note
+        self._peers, self._note = peers, note
         # A checkpoint needs them, also one that is saved because the data is lost.
         with fail_together(peers):
             self._held_out = data.held_out()
@@ -130,7 +127,7 @@ class Selection:
         # By step and number of examples: a round, an evaluation and a save share them.
         self._judged: dict[tuple[int, int], list[Metrics]] = {}
 
-    def before_step(self, state: Any, tracker: LossTracker) -> Any:
+    def begin_step(self, state: Any, pause: Pause) -> Any:
         """Returns the state to step from: with its first numbers, or after a round.
 
         Raises:
@@ -138,33 +135,34 @@ class Selection:
         """
         step = int(state.step)
         if step == 0 or self._config.count_copies(self._size, step):
-            tracker.flush()
-            with tracker.stopwatch.paused():
+            with pause() as log:
                 record: Record = {}
                 if step == 0:
                     numbers = draw_numbers(self._ranges, self._size, self._seed)
                 else:
                     state, numbers, record = self._replace_worst(state)
-                state = self._write_numbers(state, numbers)
-            # The record has the number of the first step that it is in force for.
-            record["numbers"] = numbers
-            tracker.log.write({"step": step + 1, ROUND_KEY: record})
+                state = self.engine.write_numbers(state, numbers)
+                # The record has the number of the first step that it is in force for.
+                log({"step": step + 1, ROUND_KEY: record | {"numbers": numbers}})
         self._judged.clear()
-        return state
+        return self.engine.begin_step(state, pause)
 
-    def describe(self, state: Any) -> dict[str, int]:
-        """Returns what a checkpoint says of its members: which is the best."""
-        return {MEMBER_KEY: self._rank(state, self._num_held_out)[0]}
+    def describe_state(self, state: Any) -> dict[str, Any]:
+        best = self._rank(state, self._num_held_out)[0]
+        return self.engine.describe_state(state) | {MEMBER_KEY: best}
 
-    def evaluate(self, state: Any, held_out: Batch) -> Evaluation:
-        """Returns the metrics of the best member."""
-        del held_out
+    def conclude(self, state: Any, run: RunDirectory, step: int) -> dict[str, Any]:
+        member, stages = self._peers.run_on_first(lambda: read_lineage(run, step))
+        lineage = {"member": member, "schedule": tuple(stages)}
+        return self.engine.conclude(state, run, step) | lineage
+
+    def evaluate(self, state: Any, examples: Batch) -> Evaluation:
         best = self._rank(state, self._num_held_out)[0]
         return Evaluation(self._judge(state, self._num_held_out)[best])
 
     @np.errstate(invalid="ignore")
     def read_outputs(
-        self, pending: StepOutputs, names: Sequence[str]
+        self, pending: Mapping[int, Outputs], names: Sequence[str]
     ) -> dict[int, list[float]]:
         """Returns, for each step, the outputs of the member with the lowest loss."""
         sums = np.zeros((len(pending), self._size, len(names)))
@@ -189,20 +187,14 @@ class Selection:
             if num_examples < self._num_held_out:
                 rows = np.arange(num_examples) * self._num_held_out // num_examples
                 examples = {name: array[rows] for name, array in examples.items()}
-            members = self._engine.evaluate_members(state, examples)
-            pairs = zip(members, self._check_optimizers(state), strict=True)
-            for metrics, is_finite in pairs:
+            members = self.engine.evaluate_members(state, examples)
+            # Moments can overflow before the weights do.
+            finite = gather_to_host(_are_finite(self.engine.stack_optimizers(state)))
+            for metrics, is_finite in zip(members, finite, strict=True):
                 if not (is_finite and math.isfinite(metrics["loss"])):
                     metrics[self._config.metric] = math.nan
             self._judged[key] = members
         return self._judged[key]
-
-    def _check_optimizers(self, state: Any) -> Any:
-        """Tells whose moments are finite: they can overflow before the weights do."""
-        if isinstance(self._engine, Program):
-            return gather_to_host(_are_finite(state.optimizer))
-        stacked = jax.tree.map(lambda *x: np.stack(x), *state.optimizer)
-        return _are_finite(stacked).reshape(self._size, -1).all(1)
 
     def _rank(self, state: Any, num_examples: int) -> list[int]:
         """Returns the members that have not diverged, the best first."""
@@ -229,7 +221,7 @@ class Selection:
         # Even if few members are left to copy, a round sends what the plan says.
         for source in (ranking * self._count)[: self._count]:
             targets = [member for member in sources if sources[member] == source]
-            state = self._engine.copy_member(state, source, targets)
+            state = self.engine.copy_member(state, source, targets)
         for member, source in sources.items():
             rng = np.random.default_rng([self._seed, step, member])
             old, distance = numbers[source], self._config.perturb
@@ -250,23 +242,12 @@ class Selection:
         return state, numbers, {"scores": scores, "sources": origins}
 
     def _read_numbers(self, state: Any) -> list[Numbers]:
-        if isinstance(self._engine, ReferenceEngine):
-            firsts = state.optimizer[:: len(state.optimizer) // self._size]
-            members = list(map(read_numbers, firsts))
-        else:
-            stacked = read_numbers(state.optimizer)
-            members = [{p: x[i] for p, x in stacked.items()} for i in range(self._size)]
+        stacked = read_numbers(self.engine.stack_optimizers(state))
         # The shortest text of a float32 is the number that it was rounded from.
-        return [{p: float(str(x.flat[0])) for p, x in m.items()} for m in members]
-
-    def _write_numbers(self, state: Any, numbers: Sequence[Numbers]) -> Any:
-        if isinstance(self._engine, ReferenceEngine):
-            stride = len(state.optimizer) // self._size
-            replicas = enumerate(state.optimizer)
-            optimizers = (replace_numbers(x, numbers[i // stride]) for i, x in replicas)
-            return state._replace(optimizer=tuple(optimizers))
-        stacked = {path: [each[path] for each in numbers] for path in numbers[0]}
-        return state._replace(optimizer=replace_numbers(state.optimizer, stacked))
+        return [
+            {path: float(str(x[member].flat[0])) for path, x in stacked.items()}
+            for member in range(self._size)
+        ]
 
 
 @jax.jit

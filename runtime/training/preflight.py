@@ -1,5 +1,6 @@
 """Finds problems with a user's data and metrics before the first step is taken."""
 
+import contextlib
 from collections.abc import Iterator
 
 import jax
@@ -18,6 +19,7 @@ from diamond.runtime.data.user_datasets import FunctionDataset, count_held_out
 from diamond.runtime.failures import InvalidSchemeError, format_reason
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.skipped_batches import NonFiniteError
 
 # A function that pads each batch to its longest example shows it within this many.
 NUM_TRIED_BATCHES = 3
@@ -49,7 +51,9 @@ def check_data(data: Dataset, task: Task, num_steps: int) -> None:
 
 def try_evaluation(engine: Engine, data: Dataset, seed: int) -> None:
     """Evaluates the initial model, which runs the user's metrics on real outputs."""
-    engine.evaluate(engine.init(jax.random.key(seed)), data.held_out())
+    # A population may have no best member yet: a metric can be NaN before training.
+    with contextlib.suppress(NonFiniteError):
+        engine.evaluate(engine.init(jax.random.key(seed)), data.held_out())
 
 
 def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:

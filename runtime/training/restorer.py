@@ -4,18 +4,10 @@ A checkpoint must be compatible with the current run. It is converted if the mes
 training configuration has changed.
 """
 
-from dataclasses import replace
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
-from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
-from diamond.compiler.plan import Plan
-from diamond.compiler.program.program import Program
-from diamond.compiler.step.bound_exchanges import bind_exchanges
-from diamond.compiler.step.state import State
-from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary.evaluation import Best
 from diamond.runtime.checkpoints import abstract_state, identity
 from diamond.runtime.checkpoints.leaves import name_leaves
@@ -212,17 +204,13 @@ class Restorer:
 
     def _restore_onto_mesh(self, step: int, saved_meta: identity.Meta) -> Any:
         """Restores a state whose replica count or sharding may differ from ours."""
-        engine, store = self._engine, self._store
+        store = self._store
         # Even a resumed run is initialized, to get the shardings to restore to.
         abstract = abstract_state(self._init_state())
         if resized_axis := identity.find_resized_axis(saved_meta, self._meta):
             return store.restore_resized(step, abstract, resized_axis)
-        # Every device has the whole state of a model that learns by sums.
-        may_shard = isinstance(engine, Program) and engine.task.exchanged is None
-        if may_shard and identity.is_resharded(saved_meta, self._meta):
-            assert isinstance(engine, Program)
-            old_plan = _rebuild_saved_plan(engine, saved_meta)
-            return store.restore_resharded(step, abstract, old_plan, engine.plan)
+        if plans := self._engine.plan_resharding(saved_meta, self._meta):
+            return store.restore_resharded(step, abstract, *plans)
         return store.restore(step, abstract)
 
     def _restore_changed(self, step: int) -> Any:
@@ -236,75 +224,7 @@ class Restorer:
         }
         del initial_state  # Two full states may not fit in device memory.
         state, reset_paths = self._store.restore_changed(step, abstract, fallbacks)
-        return _reset_exchanges(self._engine, state, reset_paths)
-
-
-def _reset_exchanges(engine: Engine, state: Any, reset_paths: set[str]) -> Any:
-    """Resets exchanges and the parameter average to start from the restored params.
-
-    An exchange synchronizes the replicas along one mesh axis, and may be stateful.
-    `restore_changed` fills the subtrees in `reset_paths` with values derived from the
-    initial parameters, which would pull the model back towards its initialization.
-
-    Raises:
-        SetupError: If the engine is not compiled, or the replicas over an affected
-            axis differ, so that there are no common parameters to start from.
-    """
-    if not reset_paths:
-        return state
-    if not isinstance(engine, Program):
-        raise SetupError(
-            "the reference engine cannot reinitialize exchanges: resume with the "
-            "original settings, or choose another output directory"
+        # Those parts derive from the initial parameters, and would pull the model back.
+        return (
+            self._engine.reset_exchanges(state, reset_paths) if reset_paths else state
         )
-    exchanges = [
-        bound
-        for bound in bind_exchanges(engine.plan)
-        if f"rules/{bound.rule_key}" in reset_paths
-    ]
-    for bound in exchanges:
-        if not _are_replicas_equal(engine.plan, state.params, bound.wire.axis):
-            raise SetupError(
-                f"cannot change `consistency` or `compression` at step {state.step}, "
-                f"because the replicas over `{bound.wire.axis}` have different "
-                "parameters: resume with the original setting up to a step at which "
-                "they are averaged, or choose another output directory"
-            )
-    names = frozenset(bound.exchange.name for bound in exchanges)
-    arrays = engine.executables.frozen.prepare_donation(state.arrays)
-    arrays = engine.executables.start_agreements(arrays, names)
-    average = state.average
-    averager = engine.executables.average
-    if averager is not None and any(p.startswith("average/") for p in reset_paths):
-        average = averager.init(arrays.params)
-    arrays = arrays._replace(rules=state.rules | arrays.rules)
-    return State(state.step, *arrays, average)
-
-
-def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:
-    """Returns whether all replicas over an axis have the same parameters."""
-    # Parameters have a leading dim for each loose axis.
-    loose_axes = [each.name for each in plan.axes if each.is_loose]
-    if axis not in loose_axes:
-        return True
-    dim = loose_axes.index(axis)
-
-    @jax.jit
-    def are_equal(leaves: list[jax.Array]) -> jax.Array:
-        return jnp.array([(x.min(dim) == x.max(dim)).all() for x in leaves]).all()
-
-    return bool(are_equal(jax.tree.leaves(params)))
-
-
-def _rebuild_saved_plan(program: Program, saved_meta: identity.Meta) -> Plan:
-    """Plans the current model on the checkpoint's mesh, to recover its sharding."""
-    saved_scheme = load_stored(str(saved_meta.get("scheme")))
-    scheme = replace(
-        program.scheme,
-        mesh=saved_scheme.mesh,
-        parallelism=saved_scheme.parallelism,
-        replicas=saved_scheme.replicas,
-        hardware=(),
-    )
-    shapes = program.executables.batch_shapes
-    return plan_scheme(scheme, assign_dim_names(scheme, program.task), shapes)

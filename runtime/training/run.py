@@ -8,21 +8,17 @@ the scheme distills an ensemble, a second run then trains the student.
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import jax
-import numpy as np
 
-from diamond.compiler.program.program import Program
-from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import Policy, Population
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import (
     find_adaptive_period,
     find_inter_site_axis,
-    has_population,
     iter_strategies,
 )
 from diamond.dsl.vocabulary.scheme import student_of
@@ -30,36 +26,24 @@ from diamond.runtime import failures
 from diamond.runtime.checkpoints import CheckpointReader, abstract_state
 from diamond.runtime.checkpoints.identity import Meta, describe_run, describe_student
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.data import Dataset, LocalDataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.policy.daily_limit import enforce_policy
-from diamond.runtime.policy.sent_bytes import make_byte_counter
-from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.storage.run_layout import LEDGER_FILE, RunDirectory
-from diamond.runtime.targets import describe_mismatch
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training import preflight
-from diamond.runtime.training.distillation import (
-    compile_student,
-    make_reference_student,
-)
-from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.engine import Backend
 from diamond.runtime.training.evaluations import check_metrics
 from diamond.runtime.training.idle_settings import describe_idle_settings
-from diamond.runtime.training.lineage import read_lineage
 from diamond.runtime.training.loop import train
-from diamond.runtime.training.metrics import MetricsCallback, MetricsLog
-from diamond.runtime.training.period_log import PeriodLog
-from diamond.runtime.training.population import Selection
+from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.session import Session
-from diamond.runtime.training.site_metrics import make_evaluate_fn
+from diamond.runtime.training.stack import open_engine
 from diamond.runtime.training.throughput import measure_example
 
 
@@ -100,7 +84,8 @@ def run_session(
     """
     scheme, peers = session.scheme, session.peers
     assert session.engine is not None
-    if may_change and session.passes:
+    regime = find_regime(scheme.model)
+    if may_change and not regime.has_gradients:
         raise failures.SetupError(
             "--change has no meaning for learning by sums, whose result does not "
             "depend on earlier runs: omit it, and choose another output directory"
@@ -158,67 +143,31 @@ def run_session(
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         digests = session.data.fingerprint.digests
         meta = describe_run(scheme, session.engine, digests, session.user_parts)
-        if session.passes:
+        if not regime.has_gradients:
             meta["way_out"] = "choose another output directory"
-        engine: Program | ReferenceEngine
-        if session.engine == "mesh":
-            engine = session.program
-            devices = list(engine.mesh.devices.flat)
-            count_bytes = make_byte_counter(session.plan)
-            kind = scheme.accelerator
-            if kind and (other := describe_mismatch(kind, devices)):
-                progress.note(other)
-            if engine.executables.overlapped:
-                axes = join_words(engine.executables.overlapped, "and")
-                progress.note(f"exchanges over {axes} overlap with the next steps")
-        else:
-            engine = session.make_reference_engine()
-            devices = []
-            count_bytes = None  # It only simulates communication, so log no traffic.
+        engine = open_engine(session, progress.note)
         if session.has_user_metrics and not count_held_out(session.data):
             progress.note("warning: `metrics` have no effect, as no data is held out")
         elif session.has_user_metrics:
             with progress.show_activity("trying the metrics"):
                 preflight.try_evaluation(engine, session.data, scheme.train.seed)
-        open_log = partial(MetricsLog, count_bytes=count_bytes, callback=log)
-        if adaptive:
-            periods = PeriodLog(engine, *adaptive, progress.note)
-            schedule = replace(schedule, before_step=periods.observe)
-            open_log = partial(
-                open_log,
-                count_bytes=periods.count_bytes if count_bytes else None,
-                describe_step=periods.describe,
-            )
-        selection = None
-        evaluate = make_evaluate_fn(engine, session.data, session.task, peers)
-        if has_population(scheme):
-            selection = Selection(scheme, engine, session.data, peers, progress.note)
-            evaluate = selection.evaluate
         result = train(
             engine,
-            _select_local_data(session, engine),
+            session.data,
             schedule,
             run,
             meta=meta,
             progress=progress,
             peers=peers,
-            open_log=open_log,
-            evaluate=evaluate,
+            log_to=log,
             name=scheme.name,
             inputs=session.inputs,
-            work=measure_example(session, devices),
-            passes=session.passes,
-            selection=selection,
+            work=measure_example(session, engine.devices),
         )
-        if selection:
-            step = result.best_step or result.steps
-            member, stages = peers.run_on_first(lambda: read_lineage(run, step))
-            result = replace(result, member=member, schedule=tuple(stages))
-        student = None
         if scheme.distill is not None:
             student = _train_student(session, engine, run, meta, progress, result.steps)
-    program = engine if isinstance(engine, Program) else None
-    return replace(result, student=student, program=program)
+            result = replace(result, student=student)
+    return result
 
 
 def _count_loss_steps(session: Session, policies: Iterable[Policy]) -> int:
@@ -226,7 +175,8 @@ def _count_loss_steps(session: Session, policies: Iterable[Policy]) -> int:
     axis = find_inter_site_axis(session.scheme)
     min_rows = max((policy.rows or DEFAULT_ROWS for policy in policies), default=1)
     # The loss of a pass is that of all rows of all sites.
-    if axis is None or session.passes or session.peers.num_processes == 1:
+    reads_all = find_regime(session.scheme.model).step_reads_all_rows
+    if axis is None or reads_all or session.peers.num_processes == 1:
         return 1
     # The end of one epoch may have the same rows as the start of the next.
     return math.ceil((2 * min_rows - 1) * axis.size / session.plan.batch)
@@ -234,7 +184,7 @@ def _count_loss_steps(session: Session, policies: Iterable[Policy]) -> int:
 
 def _train_student(
     session: Session,
-    engine: Program | ReferenceEngine,
+    engine: Backend,
     run: RunDirectory,
     meta: Meta,
     progress: Progress,
@@ -246,20 +196,8 @@ def _train_student(
     # The training loop does not return its state, so read it back from the checkpoint.
     abstract = abstract_state(engine.init(jax.random.key(scheme.train.seed)))
     state = CheckpointReader(run.checkpoints, peers=peers).restore(step, abstract)
-    if isinstance(engine, ReferenceEngine):
-        member_params = jax.tree.map(lambda *x: np.stack(x), *engine.models(state))
-    else:
-        member_params = gather_to_host(engine.executables.consolidate(state))
     with wrap_value_errors():
-        if isinstance(engine, ReferenceEngine):
-            student = make_reference_student(
-                scheme, session.task, member_params, session.data
-            )
-        else:
-            mesh_devices = session.list_devices()
-            student = compile_student(
-                scheme, session.task, member_params, session.data, mesh_devices
-            )
+        student = engine.distill(session, state)
     fingerprint = session.data.fingerprint
     student_meta = describe_student(scheme, meta, fingerprint.digests)
     student_scheme = student_of(scheme)
@@ -271,7 +209,7 @@ def _train_student(
     ) as student_run:
         return train(
             student,
-            _select_local_data(session, student.engine),
+            session.data,
             make_schedule(options),
             student_run,
             meta=student_meta,
@@ -280,10 +218,3 @@ def _train_student(
             name=student_scheme.name,
             inputs=fingerprint.preprocessing,
         )
-
-
-def _select_local_data(session: Session, engine: Engine) -> Dataset:
-    """Restricts batches to the rows that this process's devices consume."""
-    if isinstance(engine, Program) and session.peers.num_processes > 1:
-        return LocalDataset(session.data, engine.rows)
-    return session.data

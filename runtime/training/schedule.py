@@ -7,7 +7,6 @@ is unrelated to learning-rate schedules.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.evaluation import Best, Patience
@@ -37,7 +36,6 @@ class TrainingSchedule:
         counts_epochs: Whether `total_steps` stands for so many batches of examples.
         profiles: Whether to write JAX's trace of a few steps to the run directory.
         min_loss_steps: Fewest steps whose mean loss a policy lets leave this process.
-        before_step: Is called with each state before its step.
         pauses: Asked after each step whether to save and stop, in a single process.
     """
 
@@ -55,7 +53,6 @@ class TrainingSchedule:
     counts_epochs: bool = False
     profiles: bool = False
     min_loss_steps: int = 1
-    before_step: Callable[[Any], None] = lambda state: None
     pauses: Callable[[int], bool] | None = None
 
     def reserve_bytes(self, step: int) -> str | None:

@@ -16,23 +16,15 @@ import numpy as np
 
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
-from diamond.dsl.vocabulary.roles import find_site_axis, replicas_agree_after
-from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
-from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.sums.passes import PassDataset
+from diamond.runtime.training.engine import Evaluation
 from diamond.runtime.training.metrics import Metrics
-
-
-class Evaluation(NamedTuple):
-    """Held-out metrics. A site without held-out examples has an empty dict."""
-
-    overall: Metrics
-    per_site: Sequence[Metrics] = ()
 
 
 class Sums(NamedTuple):
@@ -44,66 +36,49 @@ class Sums(NamedTuple):
 
 ROWS_WITHOUT_BATCH = 4096
 MeasureFn = Callable[[Any, Batch, Integers], Sums]  # `(params, examples, rows)`
-EvaluateFn = Callable[[Any, Batch], Evaluation]  # Receives `(state, held_out)`.
 
 
-def make_evaluate_fn(
-    engine: Program | ReferenceEngine, data: Dataset, task: Task, peers: Peers
-) -> EvaluateFn | None:
-    """Builds the per-site evaluation function for the training loop.
+def evaluate_by_site(
+    evaluate_parts: Callable[[Sequence[Integers]], list[Metrics]],
+    data: Dataset,
+    task: Task,
+) -> Evaluation:
+    """Evaluates held-out examples that this process has all of.
+
+    There are no metrics by site without sites, or for a joint (e.g. contrastive) loss,
+    which couples the examples of a batch.
 
     Args:
-        engine: The engine whose state will be evaluated.
-        data: The run's dataset.
+        evaluate_parts: Returns the metrics of all, and then of each list of rows.
+        data: Tells the rows of each site.
         task: The model with its loss and metrics.
-        peers: The process group. All ranks must call the result together.
+    """
+    site_rows: Sequence[Integers] = ()
+    if isinstance(data, SiteDataset) and not task.is_joint:
+        site_rows = data.held_out_by_site()
+    parts = {site: rows for site, rows in enumerate(site_rows) if len(rows)}
+    overall, *results = evaluate_parts(list(parts.values()))
+    by_site = dict(zip(parts, results, strict=True))
+    return Evaluation(overall, [by_site.get(i, {}) for i in range(len(site_rows))])
 
-    Returns:
-        The function, or None to use the engine's ordinary evaluation. There are no
-        per-site metrics without sites, or for a joint (e.g. contrastive) loss, which
-        couples the examples of a batch.
+
+def open_private_sites(
+    program: Program, data: Dataset, peers: Peers
+) -> Callable[[Any, Batch], Evaluation] | None:
+    """Returns an evaluation of `(params, examples)` by sums, if the data needs one.
 
     Raises:
-        InvalidSchemeError: If the loss or a metric needs all examples in one process,
-            but the sites' data is private.
+        InvalidSchemeError: As for `check_sums_suffice`.
     """
-
-    def evaluate_parts(
-        state: Any, examples: Batch, parts: Sequence[Integers]
-    ) -> list[Metrics]:
-        if isinstance(engine, ReferenceEngine) or peers.num_processes == 1:
-            return engine.evaluate_parts(state, examples, parts)
-        equal_axis = _find_equal_axis(engine, state)
-        return engine.evaluate_parts(state, examples, parts, equal_axis=equal_axis)
-
-    if not isinstance(data, SiteDataset) or (task.is_joint and data.has_all_sites):
-        if peers.num_processes == 1:
-            return None
-        return lambda state, examples: Evaluation(
-            evaluate_parts(state, examples, ())[0]
-        )
-
-    def evaluate_centrally(state: Any, examples: Batch) -> Evaluation:
-        site_rows = data.held_out_by_site()
-        parts = {site: rows for site, rows in enumerate(site_rows) if len(rows)}
-        overall, *results = evaluate_parts(state, examples, list(parts.values()))
-        by_site = dict(zip(parts, results, strict=True))
-        return Evaluation(overall, [by_site.get(i, {}) for i in range(len(site_rows))])
-
-    if data.has_all_sites and not isinstance(data, PassDataset):
-        return evaluate_centrally
-    if any(site.num_held_out for site in data.counts):
-        check_sums_suffice(task)
-    assert isinstance(engine, Program)
-    return partial(_evaluate_federated, engine, data, make_site_measure(engine), peers)
-
-
-def _find_equal_axis(program: Program, state: Any) -> str | None:
-    """Returns the axis of the sites if their models need not be averaged now."""
-    axis = find_site_axis(program.scheme)
-    if axis is None or not replicas_agree_after(program.scheme, int(state.step)):
+    # The batches of a pass have no examples, so its program cannot evaluate any.
+    if not isinstance(data, SiteDataset) or (
+        data.has_all_sites and not isinstance(data, PassDataset)
+    ):
         return None
-    return axis.name
+    if any(site.num_held_out for site in data.counts):
+        check_sums_suffice(program.task)
+    measure = make_site_measure(program)
+    return partial(_evaluate_federated, program.task, data, measure, peers)
 
 
 def check_sums_suffice(task: Task) -> None:
@@ -122,13 +97,11 @@ def check_sums_suffice(task: Task) -> None:
 
 def make_site_measure(program: Program) -> MeasureFn:
     """Returns a function that sums `Task.measure` over some rows of the examples."""
-    measure, batch_size, device = (
-        jax.jit(program.task.measure),
-        program.plan.batch,
-        None,
+    measure, regime = jax.jit(program.task.measure), find_regime(program.scheme.model)
+    batch_size = (
+        ROWS_WITHOUT_BATCH if regime.step_reads_all_rows else program.plan.batch
     )
-    if learns_by_sums(program.scheme.model):  # Its batch has no examples.
-        batch_size, device = ROWS_WITHOUT_BATCH, program.mesh.local_devices[0]
+    device = program.mesh.local_devices[0] if regime.is_on_host else None
 
     def sum_metrics(params: Any, examples: Batch, rows: Integers) -> Sums:
         totals: Metrics = defaultdict(float)
@@ -157,22 +130,21 @@ def average_sums(task: Task, by_site: Sequence[Sums]) -> Evaluation:
 
 
 def _evaluate_federated(
-    program: Program,
+    task: Task,
     data: SiteDataset,
     measure: MeasureFn,
     peers: Peers,
-    state: Any,
+    params: Any,
     examples: Batch,
 ) -> Evaluation:
     """Evaluates the local sites, then combines the metric sums of all processes."""
-    params = program.local_params(state, equal_axis=_find_equal_axis(program, state))
     # A site's sums are empty if another process owns it.
     sums = [measure(params, examples, rows).totals for rows in data.held_out_by_site()]
     # Take each site from a single process, so that none is counted twice.
     for peer_sums in peers.all_gather(sums):
         sums = [local or remote for local, remote in zip(sums, peer_sums, strict=True)]
     counts = [site.num_held_out for site in data.counts]
-    evaluation = average_sums(program.task, list(map(Sums, sums, counts)))
+    evaluation = average_sums(task, list(map(Sums, sums, counts)))
     return evaluation if len(counts) > 1 else Evaluation(evaluation.overall)
 
 

@@ -29,6 +29,18 @@ class NonFiniteError(RunError):
         self.step = step
 
 
+class EndedEarlyError(RunError):
+    """The run cannot go on as it is. The message adds to `reason` what to do next."""
+
+    def __init__(self, reason: str, sequel: str = "") -> None:
+        super().__init__(reason + sequel)
+        self.reason = reason
+
+
+class DivergedError(EndedEarlyError):
+    """A `NonFiniteError` that no rollback has mended."""
+
+
 @dataclass(slots=True)
 class SkippedBatches:
     """Maps training steps to dataset batches, omitting the skipped ones.
@@ -83,13 +95,14 @@ class SkippedBatches:
                 the last two.
 
         Raises:
-            RunError: After more than `MAX_ROLLBACKS` rollbacks to one checkpoint.
+            DivergedError: After more than `MAX_ROLLBACKS` rollbacks to one checkpoint.
         """
         self.num_rollbacks += 1
         if self.num_rollbacks > MAX_ROLLBACKS:
-            raise RunError(
-                f"{failure}, after {MAX_ROLLBACKS} rollbacks to step "
-                f"{checkpoint_step}: lower the learning rate, or clip gradients"
+            raise DivergedError(
+                str(failure),
+                f", after {MAX_ROLLBACKS} rollbacks to step {checkpoint_step}: lower "
+                "the learning rate, or clip gradients",
             ) from failure
         # Two batches, because a bad update only shows in the next step's loss.
         first_step = (

@@ -12,6 +12,7 @@ import numpy as np
 from diamond.runtime.console.progress import ProgressLines
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import Failure
+from diamond.runtime.training.engine import Engine, Evaluation
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -22,7 +23,7 @@ class State(NamedTuple):
     params: dict[str, Any]
 
 
-class Drift:
+class Drift(Engine):
     """x <- 0.9 x + mean of the batch; not finite after a chosen step."""
 
     def __init__(
@@ -51,7 +52,7 @@ class Drift:
 
     def evaluate(self, state, data):
         self.evaluated.append(int(state.step))
-        return {"mean": float(state.params["x"].mean())}
+        return Evaluation({"mean": float(state.params["x"].mean())})
 
     def is_compiled(self, state):
         return int(state.step) > 0 or not self.compiles
@@ -66,7 +67,7 @@ class Numbers:
     def __init__(self, held=3):
         self.held = held
 
-    def batch_at(self, step):
+    def batch_at(self, step, rows=None):
         return {"x": np.random.default_rng(step).normal(size=5)}
 
     def held_out(self):

@@ -9,7 +9,8 @@ The coordinator can interrupt a member that is blocked in the middle of a step. 
 replies are raised as exceptions, which unwind to the point where work resumes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 
@@ -31,9 +32,12 @@ from diamond.runtime.islands.rounds.state_transfer import (
     reset_private_state,
 )
 from diamond.runtime.islands.transports.interface import Link
-from diamond.runtime.sums.passes import Passes
+from diamond.runtime.training.engine import Backend, Outputs, Wrapper
+from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.metrics import CONVERGED
+from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError
+from diamond.runtime.training.stack import wrap_engine
 
 
 class GroupChangedError(Exception):
@@ -44,6 +48,14 @@ class RollbackError(Exception):
     """The run is rolling back to its latest checkpoint."""
 
 
+class _RoundEngine(Wrapper):
+    """A backend whose steps exchange through the coordinator."""
+
+    def __init__(self, engine: Backend, step: Callable[..., Any]) -> None:
+        super().__init__(engine)
+        self.step = step
+
+
 class RoundMember:
     """Holds one replica's training state and executes the coordinator's instructions.
 
@@ -51,13 +63,14 @@ class RoundMember:
         duties: Provides data, evaluation and checkpoints.
         island: The member's compiled steps.
         link: Connection to the coordinator.
-        passes: The host's part of each step, if the model learns by sums.
+        session: Says what acts between steps.
     """
 
     def __init__(
-        self, duties: Duties, island: Island, link: Link, passes: Passes | None = None
+        self, duties: Duties, island: Island, link: Link, session: Session
     ) -> None:
-        self._passes = passes
+        backend = _RoundEngine(MeshEngine(island.program, session.data), self._step)
+        self._engine = wrap_engine(session, backend)
         self._duties, self._island, self._link = duties, island, link
         self._axis = island.program.plan.axes[0]
 
@@ -126,12 +139,12 @@ class RoundMember:
         frozen = self._island.program.executables.frozen
         replica = export_replica(self._state, frozen) if sends_replica else []
         header: dict[str, object] = {"kind": "done", "losses": losses}
-        if self._passes:
-            header[CONVERGED] = self._passes.is_done(self._state)
+        if (is_done := self._engine.is_done(self._state)) is not None:
+            header[CONVERGED] = is_done
         self._link.send(Message(header, replica))
         self._ahead.end_round(self._state, self._instruction.group)
 
-    def _take_lead(self, instruction: Instruction) -> list[Metrics]:
+    def _take_lead(self, instruction: Instruction) -> list[Outputs]:
         """Starts a round, and returns the metrics of its steps that were run ahead."""
         if lead := self._ahead.start_round(instruction):
             self._state = lead.pending.state  # frees the state that was kept
@@ -144,16 +157,14 @@ class RoundMember:
         self._state = self._state._replace(optimizer=optimizer)
         return []
 
-    def _take_step(self, batch: Batch) -> Metrics:
-        def step(state: State, batch: Batch) -> tuple[State, Metrics]:
-            pending = self._island.begin_step(state, batch, self._instruction.rank)
-            metrics = self._finish_step(pending)
-            return self._state, metrics
-
-        if self._passes is None:
-            return step(self._state, batch)[1]
-        self._state, metrics = self._passes.step(self._state, batch, step)
+    def _take_step(self, batch: Batch) -> Outputs:
+        self._state, metrics = self._engine.step(self._state, batch)
         return metrics
+
+    def _step(self, state: State, batch: Batch) -> tuple[State, Metrics]:
+        pending = self._island.begin_step(state, batch, self._instruction.rank)
+        metrics = self._finish_step(pending)
+        return self._state, metrics
 
     def _finish_step(self, pending: PendingStep) -> Metrics:
         """Finishes a step, retrying its collectives whenever the group changes."""

@@ -17,6 +17,7 @@ from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.processes.peers import CoordinatedPeers
 from diamond.runtime.system import background
 from diamond.runtime.training import checkpointer
+from diamond.runtime.training.engine import Evaluation
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -144,7 +145,7 @@ def test_a_rollback_waits_for_its_checkpoint(tmp_path, disk):
 def test_the_best_step_outlives_a_better_one_that_is_not_saved(tmp_path, disk):
     class Scoring(Drift):
         def evaluate(self, state, data):
-            return {"loss": {1: 0.5, 4: 0.1}.get(int(state.step), 1.0)}
+            return Evaluation({"loss": {1: 0.5, 4: 0.1}.get(int(state.step), 1.0)})
 
     # Step 3 rotates only after step 4 has been found to be the best.
     disk.full_at = {4}

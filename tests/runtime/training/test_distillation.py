@@ -62,7 +62,7 @@ def _mean_softmax(task: Any, members: Any, batch: Any) -> np.ndarray:
 def test_ten_steps_are_those_of_the_equations() -> None:
     with jax.enable_x64(True):
         mesh, reference = _pair(_scheme())
-        rows = mesh.engine.certify().rows
+        rows = mesh.trainer.certify().rows
         assert {row.axis for row in rows} == {"seat", "host"}
         assert {row.elements for row in rows} == {mesh.engine.plan.num_parameters}
         batches = [images_at(step) for step in range(10)]
@@ -84,7 +84,7 @@ def test_steps_and_metrics_of_both_engines_agree() -> None:
             losses = [np.mean(np.asarray(found["loss"])) for _, found in ran]
             assert losses[0] == pytest.approx(losses[1], rel=1e-10)
         found, expected = (
-            student.evaluate(state, images_at(9))
+            student.evaluate(state, images_at(9)).overall
             for student, state in zip(students, states, strict=True)
         )
     assert set(found) == {"loss", "accuracy"}
@@ -164,7 +164,7 @@ def test_tokens_are_distilled_one_by_one() -> None:
     state = student.init(jax.random.key(0))
     state, _ = student.step(state, tokens_at(0))
     assert student.teacher_logits(tokens_at(0)).shape == (16, 8, 16)
-    assert set(student.evaluate(state, tokens_at(1))) == {"loss", "perplexity"}
+    assert set(student.evaluate(state, tokens_at(1)).overall) == {"loss", "perplexity"}
 
 
 def test_a_scheme_without_it_has_no_student() -> None:

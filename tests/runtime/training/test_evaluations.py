@@ -9,6 +9,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Best, Epochs, Patience
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.training.engine import Evaluation
 from diamond.runtime.training.evaluations import find_best_step, should_stop_early
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
@@ -22,7 +23,7 @@ class Scripted(Drift):
     """Has errors that are known beforehand."""
 
     def evaluate(self, state, data):
-        return {"error": ERRORS[int(state.step)]}
+        return Evaluation({"error": ERRORS[int(state.step)]})
 
 
 def run(folder, steps, **decisions):
@@ -66,7 +67,7 @@ def test_a_run_stops_when_nothing_gets_better(tmp_path) -> None:
 def test_early_stopping_evaluates_the_last_step_once(tmp_path) -> None:
     class Flat(Drift):
         def evaluate(self, state, data):
-            return super().evaluate(state, data) | {"loss": 1.0}
+            return Evaluation(super().evaluate(state, data).overall | {"loss": 1.0})
 
     engine, schedule = Flat(), TrainingSchedule(40, 5, stop=Patience(evaluations=2))
     with open_run(tmp_path, "flat") as opened:

@@ -9,10 +9,10 @@ import pytest
 from diamond.dsl.vocabulary import Best
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunError
+from diamond.runtime.training.engine import Evaluation
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
-from diamond.runtime.training.site_metrics import Evaluation
 from tests.runtime.fakes import Drift, Numbers
 
 BAD = 13
@@ -74,11 +74,13 @@ def test_a_step_that_could_not_be_saved_is_not_the_best(tmp_path) -> None:
             state.params["x"] = state.params["x"] * np.inf
         return Evaluation({"loss": losses.pop(0)})
 
+    engine = Drift()
+    engine.evaluate = evaluate
     schedule = TrainingSchedule(
         20, evaluate_every=5, checkpoint_every=5, non_finite="skip", keep=Best()
     )
     with open_run(tmp_path, "drift") as opened:
-        train(Drift(), Numbers(), schedule, opened, evaluate=evaluate)
+        train(engine, Numbers(), schedule, opened)
     assert opened.list_saved_steps() == (5, 15, 20)
 
 

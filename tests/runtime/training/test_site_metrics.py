@@ -9,7 +9,7 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import ALONE
-from diamond.runtime.training.site_metrics import make_evaluate_fn
+from diamond.runtime.training.mesh_engine import MeshEngine
 
 TEXT = """
 model mlp { width = 8; layers = 1 }
@@ -45,14 +45,14 @@ def test_sites_evaluated_apart():
     scheme, _ = load_text(TEXT)
     program, data = diamond.compile(scheme), diamond.open_data(scheme)
     state, peers = program.init(jax.random.key(0)), Peers()
-    whole = make_evaluate_fn(program, data, program.task, ALONE)
+    whole = MeshEngine(program, data, ALONE).evaluate
     expected = whole(state, data.held_out())
     assert len(expected.per_site) == 4
     first, second = of_process(data, (0, 1)), of_process(data, (2, 3))
     with pytest.raises(Captured):
-        evaluate = make_evaluate_fn(program, second, program.task, peers)
+        evaluate = MeshEngine(program, second, peers).evaluate
         evaluate(state, second.held_out())
-    evaluate = make_evaluate_fn(program, first, program.task, peers)
+    evaluate = MeshEngine(program, first, peers).evaluate
     found = evaluate(state, first.held_out())
     assert found.overall == pytest.approx(expected.overall, rel=1e-5)
     for one, other in zip(found.per_site, expected.per_site, strict=True):
@@ -63,4 +63,4 @@ def test_metrics_that_need_all_examples_in_one_place():
     scheme, _ = load_text(TEXT.replace("mesh", "train { metrics = [f1] }\nmesh"))
     program, data = diamond.compile(scheme), diamond.open_data(scheme)
     with pytest.raises(InvalidSchemeError, match="`metrics` needs the examples"):
-        make_evaluate_fn(program, of_process(data, (0,)), program.task, ALONE)
+        MeshEngine(program, of_process(data, (0,)), ALONE)

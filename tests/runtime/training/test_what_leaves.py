@@ -11,8 +11,9 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.console.progress import UNKNOWN_WORK, NoProgress
 from diamond.runtime.training.loss_tracker import LossTracker
-from diamond.runtime.training.site_metrics import make_evaluate_fn
+from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.skipped_batches import NonFiniteError
+from tests.runtime.fakes import Drift
 
 SCHEME = """model mlp { width = 4; layers = 1 }
 data digits { batch = 8 }
@@ -41,7 +42,7 @@ def test_sites_that_agree_evaluate_their_own_replicas():
 
     program.evaluate_parts = Mock(return_value=[{}])
     peers = SimpleNamespace(num_processes=2)
-    evaluate = make_evaluate_fn(program, data, program.task, peers)
+    evaluate = MeshEngine(program, data, peers).evaluate
     for step, equal_axis in ((4, "site"), (6, None)):
         evaluate(state._replace(step=np.int32(step)), {})
         assert program.evaluate_parts.call_args.kwargs == {"equal_axis": equal_axis}
@@ -51,7 +52,9 @@ def test_no_loss_of_too_few_steps_leaves():
     sent, records = [], []
     peers = SimpleNamespace(all_gather=lambda value: sent.append(value) or [value])
     log = SimpleNamespace(write=records.append)
-    tracker = LossTracker(log, NoProgress(), peers, 2, 2, UNKNOWN_WORK, min_steps=3)
+    tracker = LossTracker(
+        Drift(), log, NoProgress(), peers, 2, 2, UNKNOWN_WORK, min_steps=3
+    )
     for step, loss in enumerate([1.0, 2.0, 3.0, 6.0, 7.0, np.nan], 1):
         tracker.add(step, {"loss": np.array([loss])})
     with pytest.raises(NonFiniteError, match="step 6"):

@@ -1,0 +1,166 @@
+"""The `Backend` of a compiled program on a device mesh."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
+from diamond.compiler.plan import Plan
+from diamond.compiler.plan.exchanges import Course
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.bound_exchanges import bind_exchanges
+from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.compiler.step.state import State
+from diamond.compiler.step.varied_state import replace_numbers
+from diamond.dsl.load import load_stored
+from diamond.dsl.vocabulary.roles import find_site_axis, replicas_agree_after
+from diamond.runtime.checkpoints.identity import Meta, is_resharded
+from diamond.runtime.data import Batch, Dataset
+from diamond.runtime.failures import SetupError
+from diamond.runtime.policy.sent_bytes import make_byte_counter
+from diamond.runtime.processes import ALONE, Peers
+from diamond.runtime.processes.arrays import gather_to_host
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.training.distillation import compile_student
+from diamond.runtime.training.engine import Backend, Engine, Evaluation, MisfitError
+from diamond.runtime.training.lineage import Numbers
+from diamond.runtime.training.metrics import Metrics
+from diamond.runtime.training.session import Session
+from diamond.runtime.training.site_metrics import evaluate_by_site, open_private_sites
+
+
+class MeshEngine(Backend):
+    """Trains a program on its data.
+
+    Raises:
+        InvalidSchemeError: If the loss or a metric needs all examples in one process,
+            but the sites' data is private.
+    """
+
+    def __init__(self, program: Program, data: Dataset, peers: Peers = ALONE) -> None:
+        self.program, self._data, self._peers = program, data, peers
+        self._private_sites = open_private_sites(program, data, peers)
+        self._count_bytes = make_byte_counter(program.plan)
+        self.rows, self.frozen_tensors = program.rows, find_frozen_tensors(program.plan)
+        self.devices = list(program.mesh.devices.flat)
+
+    def init(self, key: jax.Array) -> State:
+        return self.program.init(key)
+
+    def prepare(self, batch: Batch) -> Any:
+        if not self.program.plan.tables:
+            return batch
+        # Routed ahead, rows that do not fit let the run save the steps before them.
+        try:
+            return self.program.shard(batch)
+        except ValueError as error:
+            raise MisfitError(str(error)) from error
+
+    def is_compiled(self, state: State) -> bool:
+        return self.program.is_compiled(state)
+
+    def step(self, state: State, batch: Any) -> tuple[State, Mapping[str, Any]]:
+        return self.program.step(state, batch)
+
+    def evaluate(self, state: State, examples: Batch) -> Evaluation:
+        program, axis = self.program, self._find_equal_axis(state)
+        if self._private_sites:
+            params = program.local_params(state, equal_axis=axis)
+            return self._private_sites(params, examples)
+        axis = axis if self._peers.num_processes > 1 else None
+        evaluate = partial(program.evaluate_parts, state, examples, equal_axis=axis)
+        return evaluate_by_site(evaluate, self._data, program.task)
+
+    def _find_equal_axis(self, state: State) -> str | None:
+        """Returns the axis of the sites if their models need not be averaged now."""
+        scheme = self.program.scheme
+        axis = find_site_axis(scheme)
+        if axis is None or not replicas_agree_after(scheme, int(state.step)):
+            return None
+        return axis.name
+
+    def count_bytes(self, step: int) -> Mapping[str, int]:
+        return self._count_bytes(step)
+
+    def conclude(self, state: State, run: RunDirectory, step: int) -> dict[str, Any]:
+        return {"program": self.program}
+
+    def plan_resharding(self, saved: Meta, meta: Meta) -> tuple[Plan, Plan] | None:
+        if not is_resharded(saved, meta):
+            return None
+        program, saved_scheme = self.program, load_stored(str(saved.get("scheme")))
+        # The current model, on the checkpoint's mesh.
+        scheme = replace(
+            program.scheme,
+            mesh=saved_scheme.mesh,
+            parallelism=saved_scheme.parallelism,
+            replicas=saved_scheme.replicas,
+            hardware=(),
+        )
+        task = assign_dim_names(scheme, program.task)
+        return plan_scheme(scheme, task, program.executables.batch_shapes), program.plan
+
+    def reset_exchanges(self, state: State, paths: set[str]) -> State:
+        plan, executables = self.program.plan, self.program.executables
+        exchanges = [b for b in bind_exchanges(plan) if f"rules/{b.rule_key}" in paths]
+        for bound in exchanges:
+            if not _are_replicas_equal(plan, state.params, bound.wire.axis):
+                raise SetupError(
+                    "cannot change `consistency` or `compression` at step "
+                    f"{state.step}, because the replicas over `{bound.wire.axis}` have "
+                    "different parameters: resume with the original setting up to a "
+                    "step at which they are averaged, or choose another output "
+                    "directory"
+                )
+        names = frozenset(bound.exchange.name for bound in exchanges)
+        arrays = executables.frozen.prepare_donation(state.arrays)
+        arrays = executables.start_agreements(arrays, names)
+        average, averager = state.average, executables.average
+        if averager is not None and any(p.startswith("average/") for p in paths):
+            average = averager.init(arrays.params)
+        arrays = arrays._replace(rules=state.rules | arrays.rules)
+        return State(state.step, *arrays, average)
+
+    def periods(self, state: State) -> Course:
+        return self.program.periods(state)
+
+    def recount_bytes(self, state: State) -> None:
+        self._count_bytes = make_byte_counter(self.program.plan_for(state))
+
+    def evaluate_members(self, state: State, examples: Batch) -> list[Metrics]:
+        return self.program.evaluate_members(state, examples)
+
+    def copy_member(self, state: State, source: int, targets: Sequence[int]) -> State:
+        return self.program.copy_member(state, source, targets)
+
+    def stack_optimizers(self, state: State) -> Any:
+        return state.optimizer
+
+    def write_numbers(self, state: State, numbers: Sequence[Numbers]) -> State:
+        stacked = {path: [each[path] for each in numbers] for path in numbers[0]}
+        return state._replace(optimizer=replace_numbers(state.optimizer, stacked))
+
+    def distill(self, session: Session, state: State) -> Engine:
+        members = gather_to_host(self.program.executables.consolidate(state))
+        return compile_student(
+            session.scheme, session.task, members, session.data, session.list_devices()
+        )
+
+
+def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:
+    """Returns whether all replicas over an axis have the same parameters."""
+    # Parameters have a leading dim for each loose axis.
+    loose_axes = [each.name for each in plan.axes if each.is_loose]
+    if axis not in loose_axes:
+        return True
+    dim = loose_axes.index(axis)
+
+    @jax.jit
+    def are_equal(leaves: list[jax.Array]) -> jax.Array:
+        return jnp.array([(x.min(dim) == x.max(dim)).all() for x in leaves]).all()
+
+    return bool(are_equal(jax.tree.leaves(params)))

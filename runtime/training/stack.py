@@ -1,0 +1,47 @@
+"""Builds a session's engine: a backend, wrapped in what acts between its steps."""
+
+from collections.abc import Callable
+
+from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary.roles import find_adaptive_period, has_population
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.targets import describe_mismatch
+from diamond.runtime.training.engine import Backend
+from diamond.runtime.training.mesh_engine import MeshEngine
+from diamond.runtime.training.numpy_engine import NumpyEngine
+from diamond.runtime.training.pass_engine import PassEngine
+from diamond.runtime.training.period_log import PeriodLog
+from diamond.runtime.training.population import Selection
+from diamond.runtime.training.session import Session
+
+
+def _open_mesh(session: Session, note: LogFn) -> Backend:
+    program, kind = session.program, session.scheme.accelerator
+    if kind and (other := describe_mismatch(kind, list(program.mesh.devices.flat))):
+        note(other)
+    if axes := program.executables.overlapped:
+        note(f"exchanges over {join_words(axes, 'and')} overlap with the next steps")
+    return MeshEngine(program, session.data, session.peers)
+
+
+BACKENDS: dict[str | None, Callable[[Session, LogFn], Backend]] = {
+    "mesh": _open_mesh,
+    "reference": lambda session, note: NumpyEngine(session),
+}
+
+
+def open_engine(session: Session, note: LogFn = no_log) -> Backend:
+    """Returns the engine that a session was opened for. All processes must call it."""
+    return wrap_engine(session, BACKENDS[session.engine](session, note), note)
+
+
+def wrap_engine(session: Session, engine: Backend, note: LogFn = no_log) -> Backend:
+    """Adds to a backend all that the session's scheme does between steps."""
+    scheme, peers = session.scheme, session.peers
+    if session.passes:
+        engine = PassEngine(engine, session.passes, peers, note)
+    if adaptive := find_adaptive_period(scheme):
+        engine = PeriodLog(engine, *adaptive, note)
+    if has_population(scheme):
+        engine = Selection(engine, scheme, session.data, peers, note)
+    return engine
