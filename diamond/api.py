@@ -26,7 +26,7 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.support import check_support, list_objections
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.console.progress import NoProgress
@@ -299,7 +299,7 @@ def run(
         reporter = NoProgress()
     try:
         # The user has not asked for fp64, which would change later models too.
-        with borrow_fp64(learns_by_sums(scheme.model)):
+        with borrow_fp64(find_regime(scheme.model).precision == "fp64"):
             session = open_session(
                 scheme,
                 root,

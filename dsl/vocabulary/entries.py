@@ -37,16 +37,23 @@ class Regime:
         is_on_host: Its arrays stay on the CPU, whichever accelerators there are.
         step_reads_all_rows: A step is a pass over all training rows, and not a batch.
         has_gradients: The model is a module that is differentiated and optimized.
+        may_converge: The model ends the run once it is within `train.tolerance`.
     """
 
     precision: str | None = None
     is_on_host: bool = False
     step_reads_all_rows: bool = False
     has_gradients: bool = True
+    may_converge: bool = False
 
 
-# Not every accelerator could add the sums in fp64.
-BY_SUMS = Regime("fp64", is_on_host=True, step_reads_all_rows=True, has_gradients=False)
+BY_SUMS = Regime(
+    "fp64",  # Not every accelerator could add in it, hence the host.
+    is_on_host=True,
+    step_reads_all_rows=True,
+    has_gradients=False,
+    may_converge=True,
+)
 
 
 @record

@@ -32,9 +32,9 @@ from diamond.dsl.load import load_stored
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Range, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import has_population
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.checkpoints.layout import MESH_FIELD, drop_layout
 from diamond.runtime.data.dataset import CONTENTS_KEY, NUMBERED_FILE_KEY, Fingerprint
 from diamond.runtime.deprecated import update_stored_term
@@ -357,11 +357,12 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
         fields["train.adapt"] = to_text(train.adapt)
     if train.statistics != "batch":
         fields["train.statistics"] = train.statistics
-    if learns_by_sums(scheme.model):
+    if find_regime(scheme.model).may_converge:
         fields["train.tolerance"] = str(train.tolerance)
     for clause in scheme.parallelism:
         fields[f"parallelism over {clause.axis}"] = to_text(clause.strategy)
     if has_population(scheme):  # Otherwise a run does not read `vary`.
+        # Unlike `emit_scheme`, the text that checkpoints have stored omits units.
         fields["vary"] = "; ".join(
             f"{x.path} = {x.low} .. {x.high}{' log' * x.is_log}"
             for x in scheme.vary

@@ -31,9 +31,9 @@ from diamond.dsl.vocabulary.data import (
 )
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
@@ -45,7 +45,6 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
-from diamond.runtime.data.rare_values import find_usual_values, iter_departures
 from diamond.runtime.data.sampling import Integers, make_fast_permutation
 from diamond.runtime.data.site_summaries import shares_class_counts
 from diamond.runtime.data.sites import read_classes
@@ -87,6 +86,12 @@ class RowTally:
                 break
             seen.add(self._read_row(row))
 
+    def add_departures(self, rows: Integers, x: np.ndarray, usual: np.ndarray) -> None:
+        """Adds to a set for each column of `x` the rows without its `usual` value."""
+        departs = (x != usual) & ~(np.isnan(x) & np.isnan(usual))
+        for column in np.flatnonzero(departs.any(axis=0)):
+            self.add(int(column), rows[departs[:, column]])
+
     def list_small(self) -> list[Any]:
         """Returns the names of the sets with too few distinct rows."""
         return [name for name, seen in self._seen.items() if len(seen) < self._min_rows]
@@ -110,6 +115,21 @@ class DataLimits:
     def min_rows(self) -> int:
         """The fewest distinct rows behind a statistic or a name."""
         return max(policy.rows or DEFAULT_ROWS for policy in self.policies)
+
+    @property
+    def min_train_rows(self) -> int:
+        """The fewest rows to train on. Batches may repeat rows, and so need none."""
+        is_pass = find_regime(self.scheme.model).step_reads_all_rows
+        return max(policy.examples for policy in self.policies) if is_pass else 0
+
+    @property
+    def min_departures(self) -> int:
+        """The fewest rows that may differ from all others in a column.
+
+        Learning by sums sends the sum of each column's products with all others. Where
+        only one row departs, a difference of two such sums is that row.
+        """
+        return 1 if find_regime(self.scheme.model).has_gradients else self.min_rows
 
     def refuse_rows(self, subject: str, advice: str) -> DataError:
         """Returns the error for too few rows, given the start of its sentence."""
@@ -182,8 +202,7 @@ class DataLimits:
     ) -> None:
         """Adds some of a site's `num_train` training rows, and some held-out ones."""
         tally.add(TRAINING, train)
-        required = max(policy.examples for policy in self.policies)
-        if learns_by_sums(self.scheme.model) and num_train < required:
+        if num_train < (required := self.min_train_rows):
             raise DataError(
                 f"a pass has the site's {num_train:,} rows, but the policy's "
                 f"`examples` requires {required:,}: {ADVICE[TRAINING]}"
@@ -203,8 +222,12 @@ class DataLimits:
         self.add_examples(tally, data.train_rows, data.held_out_rows, data.num_examples)
         for name in tally.list_small():
             raise self.refuse_rows(name, ADVICE[name])
-        if learns_by_sums(self.scheme.model):
-            self._check_departures(data, RowTally(self.min_rows, read_row))
+        if self.min_departures > 1:
+            rows, tally = data.train_rows, RowTally(self.min_departures, read_row)
+            x = np.asarray(data.arrays["x"][rows]).reshape(len(rows), -1)
+            tally.add_departures(rows, x, find_usual_values(x, self.min_departures))
+            for column in tally.list_small():
+                raise self.refuse_departures(f"feature {column}")
 
     def refuse_departures(self, subject: str) -> DataError:
         """Returns the error for a column that nearly all rows have one value in."""
@@ -212,14 +235,6 @@ class DataLimits:
             f"{subject} has one value in nearly all rows, so sums would single out",
             "do not use the column",
         )
-
-    def _check_departures(self, data: ArrayDataset, tally: RowTally) -> None:
-        rows = data.train_rows
-        x = np.asarray(data.arrays["x"][rows]).reshape(len(rows), -1)
-        for column, departs in iter_departures(x, find_usual_values(x, self.min_rows)):
-            tally.add(column, rows[departs])
-        for column in tally.list_small():
-            raise self.refuse_departures(f"feature {column}")
 
     def check_classes(self, data: Dataset) -> None:
         """Refuses rare classes among those whose name, count or index would leave."""
@@ -271,7 +286,7 @@ class DataLimits:
         axis = find_inter_site_axis(self.scheme)
         if axis is None or all(policy.rows is None for policy in self.policies):
             return None
-        if learns_by_sums(self.scheme.model):  # An update has all training rows.
+        if self.min_train_rows:  # An update has all training rows.
             return None
         segments = [s for s in iter_segments(self.scheme) if s.axis == axis.name]
         num_steps = min(map(count_update_steps, segments), default=1)
@@ -304,6 +319,19 @@ def make_limits(
         for finding in check_data_kind(scheme, policy):
             raise DataError(f"{finding.message}: use {finding.expected}")
     return DataLimits(scheme, root, tuple(policies)) if policies else None
+
+
+def find_usual_values(x: np.ndarray, min_rows: int) -> np.ndarray:
+    """Returns for each column the value that fewer than `min_rows` rows lack, if any.
+
+    Such a value is the most common one among the first `2 * min_rows` rows.
+
+    Example:
+        >>> find_usual_values(np.array([[1, 7], [0, 7], [0, 8], [0, 7]]), 2).tolist()
+        [0, 7]
+    """
+    found = (np.unique(each, return_counts=True) for each in x[: 2 * min_rows].T)
+    return np.array([values[counts.argmax()] for values, counts in found], x.dtype)
 
 
 def _matches_file(name: Path, pattern: str) -> bool:

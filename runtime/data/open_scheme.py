@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.policy import Policy
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import (
     PARTY,
     SITE,
@@ -28,7 +29,7 @@ from diamond.dsl.vocabulary.roles import (
     get_partition,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.sums import Logistic, learns_by_sums
+from diamond.dsl.vocabulary.sums import Logistic
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
@@ -98,7 +99,7 @@ def open_scheme_data(
         >>> open_scheme_data(scheme, Path(".")).batch_at(0)["x"].shape
         (4, 8, 8, 1)
     """
-    scheme = _adapt_to_sums(scheme)
+    scheme = _fill_loss_and_batch(scheme)
     config, seed, loss = scheme.data, scheme.train.seed, scheme.train.loss
     assert config is not None
     num_sites = count_sites(scheme)
@@ -142,21 +143,20 @@ def open_scheme_data(
     return data
 
 
-def _adapt_to_sums(scheme: Scheme) -> Scheme:
-    """Returns the loss and batch for which learning by sums has its data read."""
-    config: Any = scheme.data
-    if not (
-        learns_by_sums(scheme.model) and isinstance(config, Table | Arrays | Digits)
-    ):
+def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
+    """Gives the readers a loss and a batch, where the model has no use for them."""
+    config, train, regime = scheme.data, scheme.train, find_regime(scheme.model)
+    if not isinstance(config, Table | Arrays | Digits):
         return scheme
-    has_names = isinstance(config, Table) and config.target_type == "names"
-    has_classes = isinstance(scheme.model, Logistic) or (
-        has_names and isinstance(scheme.model, PluginSums)
-    )
-    loss = CrossEntropy() if has_classes else MeanSquaredError()
-    # A batch of one row for each site is possible wherever a pass is.
-    config = dataclasses.replace(config, batch=count_sites(scheme))
-    train = dataclasses.replace(scheme.train, loss=loss)
+    if not regime.has_gradients:
+        has_names = isinstance(config, Table) and config.target_type == "names"
+        has_classes = isinstance(scheme.model, Logistic) or (
+            has_names and isinstance(scheme.model, PluginSums)
+        )
+        loss = CrossEntropy() if has_classes else MeanSquaredError()
+        train = dataclasses.replace(train, loss=loss)
+    if regime.step_reads_all_rows:  # One row for each site fits wherever a pass does.
+        config = dataclasses.replace(config, batch=count_sites(scheme))
     return dataclasses.replace(scheme, data=config, train=train)
 
 
@@ -199,7 +199,7 @@ def open_present_sites(
         DataError: If the data is invalid, a policy forbids its use, or a party's files
             are absent.
     """
-    scheme = _adapt_to_sums(scheme)
+    scheme = _fill_loss_and_batch(scheme)
     config = scheme.data
     if isinstance(config, Table) and config.key is not None:
         # Parties have different columns, so none can substitute for another.
@@ -363,5 +363,5 @@ def _name_site_in_errors(site: int, scheme: Scheme) -> Iterator[None]:
         yield
     except DataError as error:
         share = f", which has 1/{count_sites(scheme)} of each batch"
-        share = "" if learns_by_sums(scheme.model) else share
+        share = "" if find_regime(scheme.model).step_reads_all_rows else share
         raise DataError(f"site {site}{share}: {error}") from error

@@ -146,7 +146,7 @@ class RoundExpectations:
         """Returns the message with which a site ends its round."""
         layouts = self._study.replica_layouts if instruction.sends_replica else []
         fields = {"loss": _is_float}
-        if self._study.session.passes:
+        if self._study.session.regime.may_converge:
             fields[CONVERGED] = lambda value: type(value) is bool
         return Expected("done", fields, layouts)
 

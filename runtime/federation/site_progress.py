@@ -48,17 +48,12 @@ class ProgressLink:
         is_last = step == self._study.num_steps
         if len(self._losses) >= (1 if is_last else choose_log_interval(session.scheme)):
             now, loss = time.monotonic(), fmean(self._losses)
-            num_examples = len(self._losses) * self._count_examples()
+            num_examples = len(self._losses) * self._study.step_examples
             rate = num_examples / (now - self._window_start)
             self._progress.report_metrics(loss, rate)
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
             self._log.write(record)
             self._losses, self._window_start = [], now
-
-    def _count_examples(self) -> int:
-        if (passes := self._study.session.passes) is None:
-            return self._study.island.program.plan.batch
-        return sum(data.num_examples or 0 for data in passes.data.datasets.values())
 
     def receive(self) -> Message:
         """Returns the next message."""

@@ -20,13 +20,11 @@ from diamond.compiler.step.state import State
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.roles import (
-    get_partition,
-    replicas_agree_after,
-)
-from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.roles import get_partition, replicas_agree_after
 from diamond.runtime.checkpoints import leaves, resize
 from diamond.runtime.data.dataset import Dataset, LogFn
+from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
@@ -61,7 +59,7 @@ def _find_problems(scheme: Scheme) -> Iterator[str]:
         )
     if scheme.data is None:
         yield "the scheme has no `data` block"
-    if learns_by_sums(scheme.model) and get_partition(scheme) is None:
+    if find_regime(scheme.model).step_reads_all_rows and get_partition(scheme) is None:
         yield "each site must add up rows of its own: add `partition = files` to `data`"
 
 
@@ -78,7 +76,7 @@ def plan_study(
         math.prod(axis.size for axis in scheme.mesh[1:]),
         precision=scheme.train.precision,
         force_virtual=is_traced,
-        on_cpu=learns_by_sums(scheme.model),
+        on_cpu=find_regime(scheme.model).is_on_host,
     )
     # A site has held its data against the policy while opening it.
     scheme = replace(scheme, policy=None)
@@ -96,6 +94,7 @@ class Study:
         island: The steps of one site, which are compiled on first use.
         num_sites: Size of the outermost mesh axis.
         num_steps: Length of the run.
+        step_examples: Number of examples that a site trains on in a step.
     """
 
     def __init__(self, session: Session, devices: list[jax.Device]) -> None:
@@ -107,6 +106,11 @@ class Study:
         shapes = session.data.example_shapes()
         with wrap_value_errors():
             self.island = Island(scheme, task, session.plan, shapes, devices)
+        self.step_examples = self.island.program.plan.batch
+        if session.regime.step_reads_all_rows:
+            assert isinstance(session.data, SiteDataset)
+            own = session.data.datasets.values()
+            self.step_examples = sum(data.num_examples or 0 for data in own)
 
     def has_exchange(self, step: int) -> bool:
         """Returns whether the sites exchange in a zero-based step."""
@@ -125,7 +129,7 @@ class Study:
 
     def is_evaluated(self, step: int, ends_run: bool = False) -> bool:
         """Returns whether the round that ends after `step` steps is evaluated."""
-        if ends_run and self.session.passes:  # Any step may be its last.
+        if ends_run and self.session.regime.may_converge:  # Any step may be its last.
             return True
         ends = (s for s in reversed(range(step)) if self.is_round_end(s))
         every = self.session.scheme.train.evaluate
@@ -194,8 +198,7 @@ class Study:
     @cached_property
     def sum_names(self) -> list[str]:
         """The values that an evaluation sums over a site's held-out examples."""
-        task, shapes = self.session.task, self.session.data.example_shapes()
-        shapes = self.session.passes.row_shapes if self.session.passes else shapes
+        task, shapes = self.session.task, self.session.row_shapes
         return sorted(jax.eval_shape(task.measure, trace_model_state(task), shapes))
 
     @cached_property

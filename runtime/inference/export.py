@@ -14,11 +14,10 @@ import numpy as np
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import format_1
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.inference import export_target
-from diamond.runtime.inference.sums import export_sums
+from diamond.runtime.inference.predict import open_predictor
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
 from diamond.runtime.tasks.built_in import find_experts
@@ -76,10 +75,9 @@ def export_weights(
     if dtype is not None and dtype not in DTYPES:
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
     run = read_run(run_dir)
-    scheme, tensors = run.scheme, run.tensors
-    metadata = {"scheme": scheme.name, "step": str(run.step)}
-    if learns_by_sums(scheme.model):
-        tensors, metadata["columns"] = export_sums(run)
+    scheme = run.scheme
+    tensors, names = open_predictor(run).export()
+    metadata = {"scheme": scheme.name, "step": str(run.step), **names}
     try:
         is_file = to.suffix.lower() in FILE_ENDINGS and not to.is_dir()
         export_target.check_spares_base(run, to)

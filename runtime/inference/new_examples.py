@@ -10,7 +10,7 @@ columns, a new table must contain the columns of all parties.
 
 import glob
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,7 +20,9 @@ from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
-from diamond.dsl.vocabulary.sums import Factors, learns_by_sums
+from diamond.dsl.vocabulary.losses import Loss
+from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import cast_array
 from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
@@ -42,6 +44,8 @@ from diamond.runtime.tasks.user_metrics import FORWARD_ADVICE, Forward
 
 Array = NDArray[Any]
 Source = Any  # Paths, an array, or a tree or dataset of arrays.
+# A model's outputs, the loss that gives them a meaning if any, and the classes' names.
+Outputs = tuple[Any, Loss | None, Sequence[Any]]
 
 
 class NewExamples(NamedTuple):
@@ -66,6 +70,11 @@ class NewExamples(NamedTuple):
     unseen: Mapping[str, int] = {}
     notices: Sequence[str] = ()
     apply: Forward = lambda model, inputs: model(inputs)
+
+    def iter_batches(self, size: int) -> Iterator[Any]:
+        """Reads all examples in order, at most `size` at a time."""
+        for start in range(0, self.num_examples, size):
+            yield self.read(slice(start, start + size))
 
 
 def read_new_examples(
@@ -107,7 +116,7 @@ def read_new_examples(
         if forward is not None or list_inputs(form):
             return _wrap_values(run, form, _read_arrays(path), forward)
         key = data.inputs if isinstance(data, Arrays) else "x"
-        return _wrap_array(run, form, _read_array(path, key), str(path))
+        return _wrap_array(run, form, _read_arrays(path, key), str(path))
     if forward is not None:
         raise DataError(f"`forward` takes arrays, not the file {path}: omit it")
     if isinstance(data, Images):
@@ -159,7 +168,7 @@ def _wrap_array(
         raise DataError(f"{name} must be a numeric array with at least one row")
     data = run.scheme.data
     classes = preprocessing.get("classes", ())
-    if learns_by_sums(run.scheme.model):
+    if find_regime(run.scheme.model).precision == "fp64":
         return NewExamples(len(array), array.__getitem__, classes)
     if classes and isinstance(data, Images):
         _check_pixels(array, data, name)
@@ -198,20 +207,15 @@ def _check_pixels(array: Array, data: Images, name: str) -> None:
         )
 
 
-def _read_array(file: Path, key: str) -> Array:
+def _read_arrays(file: Path, key: str | None = None) -> Any:
+    """Reads a single array, or of an archive that at `key`, or all by name."""
     with as_data_error(f"{file} cannot be read", READ_ERRORS):
         contents = np.load(file, allow_pickle=False)
-        if not isinstance(contents, np.lib.npyio.NpzFile):
-            return np.asarray(contents)
-        if key not in contents:
+        if not isinstance(contents, Mapping):
+            return contents
+        if key is not None and key not in contents:
             raise DataError(f"{file} has no array `{key}`")
-        return np.asarray(contents[key])
-
-
-def _read_arrays(file: Path) -> Any:
-    with as_data_error(f"{file} cannot be read", READ_ERRORS):
-        contents = np.load(file, allow_pickle=False)
-        return dict(contents) if isinstance(contents, Mapping) else contents
+        return dict(contents) if key is None else np.asarray(contents[key])
 
 
 def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewExamples:
@@ -295,7 +299,7 @@ def _read_table(
         [name for encoder in encoders for name in encoder.layout.categories],
         saved,
     )
-    if learns_by_sums(run.scheme.model):
+    if find_regime(run.scheme.model).precision == "fp64":
         blocks = make_exact(blocks)
     unseen = Counter[str]()
     parties = [read_new_rows(each, blocks, saved.kinds, unseen) for each in encoders]

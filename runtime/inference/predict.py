@@ -7,7 +7,7 @@ and probabilities, or unchanged.
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,8 +16,9 @@ import numpy as np
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.parallelism import Rows
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import iter_strategies
-from diamond.dsl.vocabulary.sums import Factors, Logistic, learns_by_sums
+from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import (
     DataError,
@@ -29,11 +30,12 @@ from diamond.runtime.failures import (
 from diamond.runtime.inference.new_examples import (
     Array,
     NewExamples,
+    Outputs,
     Source,
     read_new_examples,
 )
 from diamond.runtime.inference.prediction_files import ARRAY_NAMES
-from diamond.runtime.inference.sums import predict_by_sums
+from diamond.runtime.inference.sums import SumsPredictor
 from diamond.runtime.inference.trained_run import (
     TrainedRun,
     UserModel,
@@ -45,6 +47,7 @@ from diamond.runtime.tasks.user_metrics import (
     Forward,
     check_output_rows,
 )
+from diamond.runtime.weights.safetensors import Tensors
 
 BATCH_SIZE = 1024
 
@@ -86,18 +89,10 @@ def predict_examples(
         InvalidSchemeError: If the examples do not fit the model.
     """
     run = read_run(run_dir, allows_ensemble=True)
-    is_sums = learns_by_sums(run.scheme.model)
-    if is_sums and (model is not None or forward is not None):
-        raise InvalidSchemeError(
-            f"`{run.scheme.name}` learned by sums: omit `model` and `forward`"
-        )
+    predictor = open_predictor(run, model, forward)
     examples = read_new_examples(run, inputs, ids, forward)
-    if taken := examples.ids.keys() & {
-        *ARRAY_NAMES,
-        "class",
-        "probability",
-        "prediction",
-    }:
+    reserved = {*ARRAY_NAMES, "class", "probability", "prediction"}
+    if taken := examples.ids.keys() & reserved:
         raise DataError(
             f"the id column `{min(taken)}` has the name of an output: rename it"
         )
@@ -111,25 +106,47 @@ def predict_examples(
             f"column `{name}` has a category unseen in training in {count:,} of "
             f"{examples.num_examples:,} rows; {fate}"
         )
-    loss = run.scheme.train.loss
-    if is_sums:
-        loss, is_raw = CrossEntropy(), not isinstance(run.scheme.model, Logistic)
-        outputs = predict_by_sums(run, examples)
-    else:
-        is_raw = run.has_user_loss or forward is not None
-        are_logits = not is_raw and isinstance(loss, CrossEntropy)
-        outputs = _compute_outputs(run, examples, model, are_logits)
-
+    outputs, loss, class_names = predictor.predict(examples)
     columns = {"files": np.array(examples.files)} if examples.files else {}
     columns |= {name: np.array(texts, str) for name, texts in examples.ids.items()}
-    class_names = np.array(examples.classes)
-    if is_sums and class_names.dtype.kind == "f":
-        class_names = class_names.astype(np.int64)  # Only whole numbers are classes.
-    if is_raw or not isinstance(loss, CrossEntropy | BinaryCrossEntropy):
-        return columns | {"predictions": outputs}
     if isinstance(loss, BinaryCrossEntropy):
-        return columns | _decode_binary_logits(outputs, class_names)
-    return columns | _decode_logits(outputs, class_names)
+        return columns | _decode_binary_logits(outputs, np.array(class_names))
+    if isinstance(loss, CrossEntropy):
+        return columns | _decode_logits(outputs, np.array(class_names))
+    return columns | {"predictions": outputs}
+
+
+class ModulePredictor(NamedTuple):
+    """The module of a run that was trained on gradients."""
+
+    run: TrainedRun
+    model: UserModel | None
+    forward: Forward | None
+
+    def export(self) -> tuple[Tensors, dict[str, str]]:
+        """Returns the weights, which need no metadata."""
+        return self.run.tensors, {}
+
+    def predict(self, examples: NewExamples) -> Outputs:
+        """Applies the model. Only the scheme's own loss says what its outputs mean."""
+        is_raw = self.run.has_user_loss or self.forward is not None
+        loss = None if is_raw else self.run.scheme.train.loss
+        are_logits = isinstance(loss, CrossEntropy)
+        outputs = _compute_outputs(self.run, examples, self.model, are_logits)
+        return outputs, loss, examples.classes
+
+
+def open_predictor(
+    run: TrainedRun, model: UserModel | None = None, forward: Forward | None = None
+) -> ModulePredictor | SumsPredictor:
+    """Returns what applies and exports the model of a run."""
+    if find_regime(run.scheme.model).has_gradients:
+        return ModulePredictor(run, model, forward)
+    if model is not None or forward is not None:
+        raise InvalidSchemeError(
+            f"`{run.scheme.name}` learned by sums: omit `model` and `forward`"
+        )
+    return SumsPredictor(run)
 
 
 def _compute_outputs(
@@ -174,8 +191,7 @@ def _compute_outputs(
         with wrap_value_errors():
             check_output_rows(shapes, min(2, examples.num_examples))
     batches = [
-        jax.device_get(apply(members, examples.read(slice(i, i + BATCH_SIZE))))
-        for i in range(0, examples.num_examples, BATCH_SIZE)
+        jax.device_get(apply(members, x)) for x in examples.iter_batches(BATCH_SIZE)
     ]
     return jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
 

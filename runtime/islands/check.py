@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme, members
-from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.failures import SetupError
 from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.processes.elastic import find_size_problem
@@ -43,7 +43,7 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
 
 def find_group_problem(scheme: Scheme, size: int) -> str | None:
     """Returns why `size` members cannot form a group, or None if they can."""
-    if learns_by_sums(scheme.model):
+    if find_regime(scheme.model).step_reads_all_rows:
         is_complete = size == scheme.mesh[0].size
         return None if is_complete else "learning by sums needs the rows of all"
     return find_size_problem(members.resize_members(scheme, size), size)

@@ -27,7 +27,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_batch_shards
-from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.storage.event_log import Event, EventLog, iter_events
@@ -46,7 +46,7 @@ LOG_INTERVAL_STEPS = 10
 
 def choose_log_interval(scheme: Scheme) -> int:
     """Returns the steps between two records of the loss. A pass gets one of its own."""
-    return 1 if learns_by_sums(scheme.model) else LOG_INTERVAL_STEPS
+    return 1 if find_regime(scheme.model).step_reads_all_rows else LOG_INTERVAL_STEPS
 
 
 class Journal:

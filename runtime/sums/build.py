@@ -13,6 +13,8 @@ from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import Logistic
 from diamond.dsl.vocabulary.tables import find_term
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.sums.columns import describe_columns
 from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums
 from diamond.runtime.sums.passes import Passes
@@ -90,12 +92,18 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
     return algorithm._replace(done=done or has_settled)
 
 
-def make_passes(scheme: Scheme, data: Dataset, *, has_policy: bool) -> Passes:
-    """Binds a scheme's model to its opened data."""
+def make_passes(
+    scheme: Scheme, data: Dataset, note: LogFn, *, has_policy: bool
+) -> tuple[Scheme, Passes]:
+    """Binds a scheme's model to its data, and shortens the run to what it may need."""
     columns = describe_columns(scheme, data)
     if isinstance(scheme.model, Logistic) and not columns.classes:
         raise ValueError("`logistic` needs targets that are the indices of classes")
     num_devices = math.prod(axis.size for axis in scheme.mesh)
     model, seed = make_sums(scheme, columns), scheme.train.seed
     # A policy has counted all rows, and a sample may have only one of a rare value.
-    return Passes(model, columns, data, num_devices, seed, may_sample=not has_policy)
+    passes = Passes(model, columns, data, num_devices, seed, may_sample=not has_policy)
+    if model.measure is None and count_held_out(data):
+        note("warning: the model has no `measure`, so `held_out` rows go unused")
+    steps = min(scheme.train.steps, model.max_passes or scheme.train.steps)
+    return replace(scheme, train=replace(scheme.train, steps=steps)), passes

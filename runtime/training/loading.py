@@ -2,33 +2,22 @@
 
 import functools
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import count_held_out, flatten_dataset
-from diamond.runtime.failures import (
-    InvalidSchemeError,
-    SetupError,
-    wrap_value_errors,
-)
+from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors
 from diamond.runtime.processes import Peers
-from diamond.runtime.processes.peers import (
-    fail_together,
-    gather_results,
-)
+from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.sums.build import make_passes
-from diamond.runtime.sums.passes import Passes
-from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.tasks.user_parts import UserParts
 from diamond.runtime.weights.start import start_from_weights
 
 
@@ -87,26 +76,6 @@ def _check_enforceable(
             "the policy's `files`, `columns` and `rows` cannot be checked for data "
             "from Python: use the scheme's `data` block, or remove these limits"
         )
-
-
-def open_passes(
-    scheme: Scheme,
-    data: Dataset,
-    user_parts: UserParts,
-    note: LogFn,
-    policies: Sequence[Policy],
-) -> tuple[Scheme, Passes]:
-    """Builds a model that learns by sums, and shortens the run to what it may need."""
-    if user_parts != NO_USER_PARTS:
-        raise InvalidSchemeError(
-            f"`{term_name(scheme.model)}` learns by sums, and takes no model, loss, "
-            "optimizer or metrics from Python: omit them"
-        )
-    passes = make_passes(scheme, data, has_policy=bool(policies or scheme.policy))
-    if passes.sums.measure is None and count_held_out(data):
-        note("warning: the model has no `measure`, so `held_out` rows go unused")
-    steps = min(scheme.train.steps, passes.sums.max_passes or scheme.train.steps)
-    return replace(scheme, train=replace(scheme.train, steps=steps)), passes
 
 
 def build_task(

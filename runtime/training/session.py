@@ -39,9 +39,11 @@ from diamond.compiler.program.overlap_plan import (
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Epochs, Policy, Quorum, Scheme, Table
+from diamond.dsl.vocabulary.entries import Regime
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import count_sites, find_site_axis
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime import devices, targets
 from diamond.runtime.checkpoints.identity import describe_settings
 from diamond.runtime.data import Dataset, format_1
@@ -62,10 +64,9 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.policy import describe_metrics, describe_statistics
 from diamond.runtime.processes import ALONE, Peers, placement
-from diamond.runtime.processes.peers import (
-    check_same_settings,
-)
+from diamond.runtime.processes.peers import check_same_settings
 from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.sums.build import make_passes
 from diamond.runtime.sums.columns import COLUMNS
 from diamond.runtime.sums.explain import describe_passes, rewrite_equations
 from diamond.runtime.sums.passes import Passes
@@ -73,12 +74,7 @@ from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.muon.matrices import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.loading import (
-    began_in_format_1,
-    build_task,
-    load_data,
-    open_passes,
-)
+from diamond.runtime.training.loading import began_in_format_1, build_task, load_data
 from diamond.runtime.training.options import check_options, count_mesh_devices
 from diamond.runtime.weights.pretrained_files import describe_pretrained
 from diamond.runtime.weights.start import keep_format_1_model
@@ -124,6 +120,16 @@ class Session:
     has_user_metrics: bool = False
     passes: Passes | None = None
 
+    @property
+    def regime(self) -> Regime:
+        """What the model's way of learning needs."""
+        return find_regime(self.scheme.model)
+
+    @property
+    def row_shapes(self) -> Mapping[str, jax.ShapeDtypeStruct]:
+        """The shapes of a batch of examples, as an evaluation reads them."""
+        return self.passes.row_shapes if self.passes else self.data.example_shapes()
+
     @cached_property
     def plan(self) -> Plan:
         """The communication plan, derived from shapes without using the mesh."""
@@ -143,18 +149,15 @@ class Session:
     def explain(self, machine: Machine | None = None) -> str:
         """Returns the report of `diamondc explain`, with times if given a machine."""
         shapes, is_on_cpu = self.data.example_shapes(), self.scheme.accelerator is None
-        plan = self.estimate_activations()
-        plan = add_flops(plan, self.task, shapes)
+        plan = add_flops(self.estimate_activations(), self.task, shapes)
         transport = machine.transport if machine else find_transport(self.scheme)
         passes = self.passes
         sections = [
             describe_passes(passes, plan) if passes else explain(plan, transport)
         ]
-        if self.scheme.accelerator is not None:
+        if (device := self.scheme.accelerator) is not None:
             size = count_peak_bytes(plan)
-            sections.append(
-                targets.describe_fit(self.scheme.accelerator, size, "estimated")
-            )
+            sections.append(targets.describe_fit(device, size, "estimated"))
         if machine is not None:
             plan = add_work(plan, self.task, shapes, is_on_cpu=is_on_cpu)
             sections.append(describe_runs(self.scheme, plan, machine))
@@ -162,10 +165,8 @@ class Session:
             sections.append(describe_interruptions(self.scheme))
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
             sections.append(describe_parties(self.scheme.data))
-        if reading := describe_reading(self.data.fingerprint.preprocessing):
-            sections.append(reading)
-        if pushes := describe_pushes(self.scheme, self.plan):
-            sections.append(pushes)
+        sections.append(describe_reading(self.data.fingerprint.preprocessing))
+        sections.append(describe_pushes(self.scheme, self.plan))
         if self.scheme.train.optimizer.name == "muon" and self.task.is_optimizer_named:
             sections.append(describe_muon(self.task.dims, self.task.abstract_params()))
         axis = find_site_axis(self.scheme)
@@ -177,7 +178,7 @@ class Session:
                 "what leaves a site besides its exchanges (`join` prints its own list)"
             )
             sections.append("\n  ".join([title, *lines]))
-        return "\n\n".join(sections)
+        return "\n\n".join(filter(None, sections))
 
     @property
     def _has_sites(self) -> bool:
@@ -234,7 +235,7 @@ class Session:
             precision=self.scheme.train.precision,
             num_processes=self.peers.num_processes,
             with_twins=with_twins,
-            on_cpu=self.passes is not None,
+            on_cpu=self.regime.is_on_host,
         )
         return placement.sort_by_rank(mesh_devices, self.peers)
 
@@ -306,8 +307,9 @@ def open_session(
     """
     num_processes = peers.num_processes
     check_options(scheme, engine, num_devices, num_processes)
-    if has_passes := learns_by_sums(scheme.model):
-        scheme = replace(scheme, train=replace(scheme.train, precision="fp64"))
+    regime = find_regime(scheme.model)
+    if precision := regime.precision:
+        scheme = replace(scheme, train=replace(scheme.train, precision=precision))
     wants_overlap = num_processes > 1 if overlap is None else overlap
     has_twins = wants_overlap and engine == "mesh" and has_delayed_means(scheme)
     has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
@@ -327,7 +329,7 @@ def open_session(
         # Compare before setting up devices, where a mismatch would fail obscurely.
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
-        if not has_passes:
+        if not regime.is_on_host:
             placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
 
     # Initialize the backend before building the model creates any array.
@@ -337,8 +339,7 @@ def open_session(
         precision=scheme.train.precision,
         force_virtual=force_virtual,
         num_processes=num_processes,
-        # The sums are on the host, and not every accelerator could add them in fp64.
-        on_cpu=has_passes,
+        on_cpu=regime.is_on_host,
     )
     try:
         prepare_devices(with_twins=has_twins)
@@ -353,16 +354,21 @@ def open_session(
     with wrap_value_errors(), format_1.activate(is_format_1):
         user_parts = user_parts.with_plugins(scheme)
         inputs, passes = dict(data.fingerprint.preprocessing), None
-        if has_passes:
-            scheme, passes = open_passes(scheme, data, user_parts, note, policies)
+        if regime.has_gradients:
+            task = build_task(scheme, root, data, template, user_parts)
+            if FORMS in inputs:
+                shapes = data.example_shapes()
+                inputs[CALL] = describe_call(user_parts.loss, template, shapes)
+        elif user_parts != NO_USER_PARTS:
+            raise InvalidSchemeError(
+                f"`{term_name(scheme.model)}` learns by sums, and takes no model, "
+                "loss, optimizer or metrics from Python: omit them"
+            )
+        else:
+            has_policy = bool(policies or scheme.policy)
+            scheme, passes = make_passes(scheme, data, note, has_policy=has_policy)
             data, task = passes.data, passes.task
             inputs[COLUMNS] = passes.columns._asdict()
-        else:
-            task = build_task(scheme, root, data, template, user_parts)
-        if FORMS in inputs and not has_passes:
-            inputs[CALL] = describe_call(
-                user_parts.loss, template, data.example_shapes()
-            )
         inputs |= describe_pretrained(scheme, root, inputs.get("tokenizer"), note)
         description = user_parts.describe(task)
         if description and num_processes > 1:

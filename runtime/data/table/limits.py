@@ -9,10 +9,8 @@ import pyarrow as pa
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally
-from diamond.runtime.data.rare_values import find_usual_values, iter_departures
+from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally, find_usual_values
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import list_columns, read_strings
 from diamond.runtime.data.table.layout import list_roles
@@ -33,16 +31,14 @@ def scan_within_limits(
     patterns = [each for each in (config.files, config.held_out) if type(each) is str]
     limits.check_files(p for each in patterns for p in find_table_files(root, each))
     table = scan_table(config, root, loss, log, limits.scheme.model)
-    layout = table.layout
-    used = layout.names
-    names = list(list_columns(table.blocks))
+    used, names = table.layout.names, list(list_columns(table.blocks))
     path = table.blocks[0].file.path
     limits.check_columns(path, [*used, *list_roles(config).values()], names)
     if all(policy.columns is None for policy in limits.policies):
         _check_header(table, used)
-    if limits.min_rows > 1 or learns_by_sums(limits.scheme.model):
+    if limits.min_rows > 1 or limits.min_train_rows:
         _check_rows(table, limits)
-    if limits.min_rows > 1 and learns_by_sums(limits.scheme.model):
+    if limits.min_departures > 1:
         _check_departures(table, limits)
     return table
 
@@ -69,14 +65,9 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
     if layout.has_classes and not table.has_probabilities:
         named.append(layout.target)
     sparse = [i for i, count in enumerate(stats.counts) if 0 < count < stats.num_train]
-    tally, start = RowTally(limits.min_rows, table.make_row_reader()), 0
+    tally = RowTally(limits.min_rows, table.make_row_reader())
     first_rows: dict[tuple[str, Any], tuple[RowBlock, int]] = {}
-    for index, block in enumerate(table.blocks):
-        rows = start + np.arange(block.num_rows)
-        is_train = ~make_held_out_mask(index, block, config, table.split)
-        counts = np.ones(block.num_rows, bool)
-        if config.weight:
-            counts = read_weights(block, config.weight) > 0
+    for block, rows, is_train, counts in _iter_blocks(table):
         train, held_out = rows[is_train & counts], rows[~is_train & counts]
         limits.add_examples(tally, train, held_out, stats.num_train)
         if sparse:
@@ -87,7 +78,6 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
             for value, positions in _group_rows(block, name):
                 first_rows.setdefault((name, value), (block, positions[0]))
                 tally.add((name, value), rows[positions[is_train[positions]]])
-        start += block.num_rows
 
     small = tally.list_small()
     for cell in sorted(small, key=lambda cell: cell not in ADVICE):
@@ -109,20 +99,20 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
 
 def _check_departures(table: ScannedTable, limits: DataLimits) -> None:
     """Refuses a column in which few rows have another number, or lack a category."""
-    layout, tally = table.layout, RowTally(limits.min_rows, table.make_row_reader())
+    layout, minimum = table.layout, limits.min_departures
+    tally = RowTally(minimum, table.make_row_reader())
     head = np.empty((0, layout.numeric_width))
-    for block, is_used, _ in _iter_used_rows(table):
-        head = np.concatenate([head, layout.read_numbers(block)[is_used]])
-        if len(head) >= 2 * limits.min_rows:
+    for block, _, is_train, counts in _iter_blocks(table):
+        head = np.concatenate([head, layout.read_numbers(block)[is_train & counts]])
+        if len(head) >= 2 * minimum:
             break
-    usual = find_usual_values(head, limits.min_rows)
-    for block, is_used, rows in _iter_used_rows(table):
-        x = layout.read_numbers(block)[is_used]
-        for feature, departs in iter_departures(x, usual):
-            tally.add(feature, rows[departs])
+    usual = find_usual_values(head, minimum)
+    for block, rows, is_train, counts in _iter_blocks(table):
+        is_used = is_train & counts
+        tally.add_departures(rows[is_used], layout.read_numbers(block)[is_used], usual)
         for name in layout.categories:
             is_missing = read_strings(block.read_column(name)).is_null().to_numpy()
-            if (lacking := rows[is_missing[is_used]]).size:
+            if (lacking := rows[is_used & is_missing]).size:
                 tally.add(name, lacking)
     for cell in tally.list_small():
         where = f"`{table.config.files}`"
@@ -132,14 +122,13 @@ def _check_departures(table: ScannedTable, limits: DataLimits) -> None:
         raise limits.refuse_rows(subject, "fill in the column, or delete those rows")
 
 
-def _iter_used_rows(table: ScannedTable) -> Iterator[tuple[RowBlock, Any, Integers]]:
-    """Yields each block, a mask of the rows that sums count, and their indices."""
+def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any, Any]]:
+    """Yields each block, its row indices, and masks of training and weighted rows."""
     config, start = table.config, 0
     for index, block in enumerate(table.blocks):
-        is_used = ~make_held_out_mask(index, block, config, table.split)
-        if config.weight:
-            is_used &= read_weights(block, config.weight) > 0
-        yield block, is_used, start + np.flatnonzero(is_used)
+        is_train = ~make_held_out_mask(index, block, config, table.split)
+        counts = read_weights(block, config.weight) > 0 if config.weight else True
+        yield block, start + np.arange(block.num_rows), is_train, counts
         start += block.num_rows
 
 

@@ -20,7 +20,8 @@ import pyarrow.compute as pc
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
 from diamond.dsl.vocabulary.models import Clicks, Model
-from diamond.dsl.vocabulary.sums import Factors, learns_by_sums
+from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
@@ -259,10 +260,11 @@ def scan_table(
     Raises:
         DataError: If a file is unreadable, or a column is missing or has a wrong type.
     """
-    is_exact, has_codes = learns_by_sums(model), isinstance(model, Factors)
+    regime = find_regime(model)
+    is_exact, has_codes = regime.precision == "fp64", isinstance(model, Factors)
     limit = MAX_CODES if has_codes else MAX_CATEGORIES
     limit = HASHED if isinstance(model, Clicks) else limit
-    if not (config.target or is_exact):
+    if regime.has_gradients and not config.target:
         raise DataError(NO_TARGET)
     blocks, reading = open_table(config, root, loss, log)
     blocks = make_exact(blocks) if is_exact else blocks
@@ -276,19 +278,11 @@ def scan_table(
     num_bytes = num_rows * count_row_bytes(layout.numeric_width)
     # A category takes one number in memory, and these have a limit of their own.
     category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
+    build = functools.partial(
+        ScannedTable, config, root, loss, blocks, layout, reading=reading, limit=limit
+    )
     if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
-        split, stats = scan_rows(blocks, config, layout, limit)
-        table = ScannedTable(
-            config,
-            root,
-            loss,
-            blocks,
-            layout,
-            split,
-            stats,
-            reading,
-            limit=limit,
-        )
+        table = build(*scan_rows(blocks, config, layout, limit))
         if is_format_1 and not any(block.file.is_converted for block in blocks):
             for fault in _list_faults_of_format_1(table):
                 format_1.warn(log, fault)
@@ -303,19 +297,7 @@ def scan_table(
     settings = replace(config, batch=1), loss, is_format_1, is_exact, form
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
-    split, stats = HeldOutSplit(*split_fields), TableStats(*stats_fields)
-    return ScannedTable(
-        config,
-        root,
-        loss,
-        blocks,
-        layout,
-        split,
-        stats,
-        reading,
-        is_large=True,
-        limit=limit,
-    )
+    return build(HeldOutSplit(*split_fields), TableStats(*stats_fields), is_large=True)
 
 
 def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:

@@ -221,6 +221,7 @@ def test_a_site_without_rows_is_named(tmp_path, count, held_out, error):
         ("daily = 700 B", RunError, "allows 700 B a day"),
         ("columns = [age, dose, ward, sick]", DataError, "the scheme uses `w`"),
         ("examples = 361", DataError, "site 0: a pass has the site's 360 rows"),
+        ("examples = 361; rows = 1", DataError, "a pass has the site's 360 rows"),
         ("rows = 130", DataError, "site 0: .*fewer than 130 distinct rows"),
     ],
 )
@@ -250,6 +251,14 @@ def test_no_column_singles_out_a_few_rows(tmp_path, name, usual, odd, error):
     with pytest.raises(DataError, match=f"site 0: .*{error}"):
         train_with(4)
     assert train_with(5).steps > 1
+
+
+def test_rows_without_weight_hide_no_departing_row(tmp_path):
+    index = np.arange(len(ROWS))
+    columns = {"dose": 1.0 * (index < 9), "w": 1.0 * (index >= 8)}
+    write_sites(tmp_path, pa.table(ROWS.to_pydict() | columns), 2)
+    with pytest.raises(DataError, match="`dose` has one value in nearly all rows"):
+        train(tmp_path, write_scheme(more="policy { }"))
 
 
 def test_no_feature_of_an_array_singles_out_a_row(tmp_path):
