@@ -49,6 +49,7 @@ class Cell(NamedTuple):
 
 
 WORKS = Cell("works")
+_IN_ONE_PROGRAM = "compile mesh reference compare compare_to plan sweep"
 _ONE_MODEL = Cell("not yet", "a coordinator joins only replicas of a whole model")
 _ADAPTIVE = {
     "compile mesh reference compare sweep": WORKS,
@@ -81,16 +82,10 @@ SUPPORT = {
         "plan": Cell("not yet", "its cost in steps is unknown", "plan one member"),
         "sweep": Cell("never", "it searches `vary` itself, within one run"),
     },
-    Need.ENSEMBLE: {
-        "compile mesh reference compare compare_to plan sweep": WORKS,
-        "actors serve": _ONE_MODEL,
-    },
-    Need.ROWS: {
-        "compile mesh reference compare compare_to plan sweep": WORKS,
-        "actors serve": _ONE_MODEL,
-    },
+    Need.ENSEMBLE: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
+    Need.ROWS: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
     Need.OFFLOAD: {
-        "compile mesh reference compare compare_to plan sweep": WORKS,
+        _IN_ONE_PROGRAM: WORKS,
         "actors serve": Cell("not yet", "a member's step cannot be cut into turns"),
     },
     Need.BY_RATE: {**_ADAPTIVE, "compare_to": WORKS},
@@ -117,7 +112,7 @@ SUPPORT = {
     },
     Need.NON_FINITE: {
         "compile mesh reference actors compare compare_to plan sweep": WORKS,
-        "serve": Cell("not yet", "a site that is not finite is dropped", "remove it"),
+        "serve": Cell("not yet", "a site that diverges is dropped", "remove it"),
     },
 }
 

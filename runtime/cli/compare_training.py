@@ -114,14 +114,11 @@ def compare_training(
     _warn_of_doubts([c for entry in entries for c in entry.candidates.values()])
     if path := journal.prepare():
         print_note(f"finished trials are kept in {path}: repeat the command to go on")
+    results = measure_entries(entries, trainer, num_seeds)
     rows = [
-        Row(variant, label, entry.candidates[measures.tuned], measures)
-        for variant, label, entry, measures in zip(
-            variants,
-            labels,
-            entries,
-            measure_entries(entries, trainer, num_seeds),
-            strict=True,
+        Row(variant, label, entry.candidates[row.tuned], row)
+        for variant, label, entry, row in zip(
+            variants, labels, entries, results, strict=True
         )
     ]
     return Comparison(target, settings, path, rows)

@@ -191,16 +191,8 @@ def _iter_next_steps(
         overrides = [*overrides, f"train.steps={steps}"]
     words = ["diamondc", "run", source.name]
     if row.run.engine == "actors":
-        hosts = str(candidate.scheme.mesh[0].size)
-        words = [
-            "diamondc",
-            "launch",
-            source.name,
-            "--engine",
-            "actors",
-            "--hosts",
-            hosts,
-        ]
+        words = ["diamondc", "launch", source.name, "--engine", "actors"]
+        words += ["--hosts", str(candidate.scheme.mesh[0].size)]
     words += [word for override in overrides for word in ("--set", override)]
     files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     words += [word for file in files for word in ("--plugin", file)]

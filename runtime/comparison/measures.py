@@ -102,11 +102,9 @@ def measure_entries(
         match first.outcome, row.outcome, verdict:
             case "reached", "reached", _:
                 row = row._replace(speedup=speedup, verdict=verdict)
-            case ("reached", "not reached", "slower") | (
-                "not reached",
-                "reached",
-                "faster",
-            ):
+            case "reached", "not reached", "slower":
+                row = row._replace(verdict=verdict)
+            case "not reached", "reached", "faster":
                 row = row._replace(verdict=verdict)
         judged.append(row)
     return judged
