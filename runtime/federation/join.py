@@ -37,7 +37,8 @@ from diamond.runtime.islands.messages import Layouts, Message
 from diamond.runtime.islands.roles import warm_up_island
 from diamond.runtime.islands.rounds.member import RoundMember
 from diamond.runtime.islands.transports.interface import Link
-from diamond.runtime.storage.run_layout import LEDGER_FILE, RunDirectory
+from diamond.runtime.policy.daily_limit import collect_policies
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
@@ -221,17 +222,13 @@ class _Site:
         scheme = options.load(self._text)
         check_site_scheme(scheme)
         require(site < scheme.mesh[0].size, f"a scheme that has no site {site}")
-        policies = dict(options.policies)
-        if scheme.policy is not None:
-            policies[self._run.path / LEDGER_FILE] = scheme.policy
+        policies = collect_policies(scheme, self._run.path, options.policies)
         self.meter.policies = policies
         setup = SiteSetup(
             scheme, site, options.root, policies, bool(options.policies), note
         )
 
         def ask_consent(preview: Preview) -> None:
-            if preview is not None:
-                setup.check_plan(preview[1])
             text = describe_study(scheme, site, self._identity.address, preview)
             options.ask_consent(text, self._file.accepted == _digest(self._text))
             self._file.accepted = _digest(self._text)
@@ -239,7 +236,6 @@ class _Site:
             note("waiting for the other sites to describe their data")
 
         study = setup.open_study(link, ask_consent)
-        setup.check_plan(study)
         self._models = ModelStore(study, self._run, note)
         self._models.recover()
         self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)

@@ -7,13 +7,12 @@ import contextlib
 from collections.abc import Mapping
 from pathlib import Path
 
-from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.federation.network.site import Connection, estimate_sent_bytes
 from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.federation.site_file import SiteFile
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.policy import Ledger
+from diamond.runtime.policy.daily_limit import charge_bytes
 
 # Recording this share of the total in advance keeps the number of writes logarithmic.
 ADVANCE = 0.02
@@ -56,19 +55,9 @@ class Meter:
         self._file.write(self._run_dir)
 
     def _record(self, total: int) -> None:
-        for policy in self.policies.values():
-            if policy.bytes is not None and total > policy.bytes:
-                raise QuotaError(
-                    f"this site's policy allows {format_bytes(policy.bytes)} in a run, "
-                    f"and {format_bytes(self.num_bytes)} have been sent: raise `bytes` "
-                    "to go on"
-                )
-        num_new = total - self._file.bytes
-        for path, policy in self.policies.items():
-            if policy.daily is not None and (
-                refusal := Ledger(path).charge(num_new, policy.daily)
-            ):
-                raise QuotaError(refusal)
+        recorded = self._file.bytes
+        if refusal := charge_bytes(self.policies, self.num_bytes, recorded, total):
+            raise QuotaError(refusal)
         self._file.bytes = total
         self._file.write(self._run_dir)
 

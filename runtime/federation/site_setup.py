@@ -2,13 +2,10 @@
 
 import contextlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.legality.finding import raise_findings
-from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.vocabulary import Policy, Scheme, Table
 from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.runtime.data import Dataset
@@ -20,6 +17,7 @@ from diamond.runtime.federation.guard import require
 from diamond.runtime.federation.study import Study, plan_study
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.policy.daily_limit import check_run
 
 Preview = tuple[Dataset, Study] | None
 
@@ -53,15 +51,21 @@ class SiteSetup:
 
         Raises:
             DataError: If the data is unusable, or a policy forbids its use.
+            LegalityError: If a duration that was given in epochs violates a policy.
             InvalidSchemeError: If the model does not fit the data, or the run would
                 send more than a policy allows.
         """
         scheme = self.scheme
         has_scan = isinstance(scheme.data, Table) and has_private_files(scheme)
 
+        def show(preview: Preview) -> None:
+            if preview is not None:
+                self._check(preview[1])
+            ask_consent(preview)
+
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:
             own = scan()
-            ask_consent(self._preview_table())
+            show(self._preview_table())
             scans = self._gather(link, protocol.SCAN, own[self.site])
             # A site that comes late has to scale its rows as the others do.
             own[self.site] = None
@@ -70,14 +74,16 @@ class SiteSetup:
         data = self._open_data(gather_scans if has_scan else gather_locally, self.note)
         summary = summaries.summarize(scheme, data, self.site)
         if not has_scan:
-            ask_consent((data, self._plan_alone(data)))
+            show((data, self._plan_alone(data)))
         gathered = self._gather(link, protocol.SUMMARY, summary)
         for value in gathered:
             try:
                 summaries.check_summary(value, scheme)
             except ValueError:
                 require(False, "the use of malformed counts")
-        return self._plan(summaries.complete(scheme, data, gathered), self.note)
+        study = self._plan(summaries.complete(scheme, data, gathered), self.note)
+        self._check(study)
+        return study
 
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
         policies = list(self.policies.values())
@@ -110,25 +116,9 @@ class SiteSetup:
     def _plan(self, data: Dataset, note: LogFn) -> Study:
         return plan_study(self.scheme, self.root, data, note, is_traced=False)
 
-    def check_plan(self, study: Study) -> None:
-        """Holds what only a plan tells against the policies: epochs, and bytes.
-
-        Raises:
-            LegalityError: If a duration that was given in epochs violates a policy.
-            InvalidSchemeError: If the run would send more than one allows.
-        """
-        for policy in self.policies.values():
-            findings = check_policy(replace(study.session.scheme, policy=policy))
-            raise_findings(replace(finding, labels=()) for finding in findings)
-            if policy.bytes is not None and (
-                (total := study.estimate_sent_bytes()) > policy.bytes
-            ):
-                raise InvalidSchemeError(
-                    f"{format_bytes(total)} would leave this site in "
-                    f"{study.num_steps:,} steps, and its policy allows "
-                    f"{format_bytes(policy.bytes)}: raise `bytes`, or ask for fewer "
-                    "exchanges or a smaller codec"
-                )
+    def _check(self, study: Study) -> None:
+        scheme, total = study.session.scheme, study.estimate_sent_bytes()
+        check_run(scheme, self.policies.values(), total)
 
     def _gather(self, link: Link, kind: str, value: Any) -> list[Any]:
         link.send(Message({"kind": kind, "value": value}))

@@ -5,7 +5,7 @@ traffic. Usage is shared by all runs under that policy, through a `Ledger` besid
 this module, an "exchange" is a step that sends anything to other sites.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -24,6 +24,7 @@ from diamond.runtime.policy.evaluations import (
 )
 from diamond.runtime.policy.ledger import Ledger
 from diamond.runtime.policy.sent_bytes import make_byte_counter
+from diamond.runtime.storage.run_layout import LEDGER_FILE
 
 
 @dataclass
@@ -104,36 +105,37 @@ class DailyLimit:
         return step
 
 
-def enforce_policy(
-    scheme: Scheme, plan: Plan, policy: Policy, ledger: Path, *, evaluates: bool
-) -> DailyLimit | None:
-    """Checks a site's total quota before training, and returns its daily limit.
+def collect_policies(
+    scheme: Scheme, run_dir: Path, own: Mapping[Path, Policy]
+) -> dict[Path, Policy]:
+    """Returns a site's own policies and the scheme's, by the path of their ledger."""
+    return {**own, run_dir / LEDGER_FILE: scheme.policy} if scheme.policy else {**own}
+
+
+def enforce_policies(
+    scheme: Scheme, plan: Plan, policies: Mapping[Path, Policy], *, evaluates: bool
+) -> list[DailyLimit]:
+    """Checks a site's total quotas before training on a mesh, which counts its plan.
 
     Args:
         scheme: The training configuration, with epochs converted to steps.
         plan: The compiler's schedule of messages for `scheme`.
-        policy: The site's restrictions.
-        ledger: Path of the site's ledger.
+        policies: Result of `collect_policies`.
         evaluates: Whether there are held-out examples.
 
     Returns:
-        The limit, or None if the policy has no daily quota or no axis connects sites.
+        A limit for each daily quota, or none if no axis connects sites.
 
     Raises:
-        LegalityError: If a duration that was given in epochs violates the policy.
-        InvalidSchemeError: If the run would exceed the total quota.
+        LegalityError: If a duration that was given in epochs violates a policy.
+        InvalidSchemeError: If the run would exceed a total quota.
     """
     axis = find_inter_site_axis(scheme)
-    if axis is None:
-        return None
-    # Labels would point into the policy, which may be in another file.
-    findings = check_policy(replace(scheme, policy=policy))
-    raise_findings(replace(finding, labels=()) for finding in findings)
-    check_total_bytes(scheme, plan, policy, evaluates=evaluates)
+    if axis is None or not policies:
+        return []
+    check_run(scheme, policies.values(), *_count_run_bytes(scheme, plan, evaluates))
     devices_per_site = plan.num_devices // axis.size
     average_bytes = count_average_bytes(plan, axis.name) if evaluates else 0
-    if policy.daily is None:
-        return None
     count_bytes = make_byte_counter(plan)
 
     def bytes_at(step: int) -> int:
@@ -141,26 +143,70 @@ def enforce_policy(
         return num_bytes + average_bytes * averages_after(scheme, step + 1)
 
     final_bytes = average_bytes * averages_after(scheme, plan.steps)
-    return DailyLimit(ledger, policy.daily, bytes_at, plan.steps, final_bytes)
+    return [
+        DailyLimit(ledger, policy.daily, bytes_at, plan.steps, final_bytes)
+        for ledger, policy in policies.items()
+        if policy.daily is not None
+    ]
+
+
+def check_run(
+    scheme: Scheme, policies: Iterable[Policy], total: float, in_evaluations: float = 0
+) -> None:
+    """Holds what only a plan tells against policies: epochs, and a site's bytes."""
+    for policy in policies:
+        # Labels would point into the policy, which may be in another file.
+        findings = check_policy(replace(scheme, policy=policy))
+        raise_findings(replace(finding, labels=()) for finding in findings)
+        _check_total(policy, scheme.train.steps, total, in_evaluations)
 
 
 def check_total_bytes(
     scheme: Scheme, plan: Plan, policy: Policy, *, evaluates: bool
 ) -> None:
-    """Raises `InvalidSchemeError` if a run would exceed a policy's total quota."""
+    """Raises `InvalidSchemeError` if a plan would exceed a policy's total quota."""
+    _check_total(policy, plan.steps, *_count_run_bytes(scheme, plan, evaluates))
+
+
+def _count_run_bytes(scheme: Scheme, plan: Plan, evaluates: bool) -> tuple[float, int]:
+    """Returns what a site of a mesh sends in all, and how much of it to evaluate."""
     axis = find_inter_site_axis(scheme)
     if axis is None:
-        return
+        return 0, 0
     # `wire_bytes` is per device and per average step, and every device of a site sends.
     devices_per_site = plan.num_devices // axis.size
     sent_bytes = plan.wire_bytes()[axis.name] * devices_per_site * plan.steps
     average_bytes = count_average_bytes(plan, axis.name) if evaluates else 0
-    evaluation_bytes = average_bytes * count_averages(scheme)
-    if policy.bytes is not None and sent_bytes + evaluation_bytes > policy.bytes:
-        share = f" ({format_bytes(evaluation_bytes)} for evaluations)"
+    in_evaluations = average_bytes * count_averages(scheme)
+    return sent_bytes + in_evaluations, in_evaluations
+
+
+def _check_total(
+    policy: Policy, steps: int, total: float, in_evaluations: float
+) -> None:
+    if policy.bytes is not None and total > policy.bytes:
+        share = f" ({format_bytes(in_evaluations)} for evaluations)"
         raise InvalidSchemeError(
-            f"{format_bytes(sent_bytes + evaluation_bytes)} would leave this site in "
-            f"{plan.steps:,} steps{share if evaluation_bytes else ''}, and its policy "
-            f"allows {format_bytes(policy.bytes)}: exchange less often, use a smaller "
-            "codec, or train for fewer steps"
+            f"{format_bytes(total)} would leave this site in {steps:,} steps"
+            f"{share if in_evaluations else ''}, and its policy allows "
+            f"{format_bytes(policy.bytes)}: exchange less often, use a smaller codec, "
+            "train for fewer steps, or raise `bytes`"
         )
+
+
+def charge_bytes(
+    policies: Mapping[Path, Policy], num_sent: int, num_recorded: int, total: int
+) -> str | None:
+    """Raises the record of a site that counts its connection, or returns why not."""
+    for policy in policies.values():
+        if policy.bytes is not None and total > policy.bytes:
+            return (
+                f"this site's policy allows {format_bytes(policy.bytes)} in a run, and "
+                f"{format_bytes(num_sent)} have been sent: raise `bytes` to go on"
+            )
+    for path, policy in policies.items():
+        if policy.daily is not None and (
+            refusal := Ledger(path).charge(total - num_recorded, policy.daily)
+        ):
+            return refusal
+    return None

@@ -1,12 +1,15 @@
 """Describes what leaves a site besides its updates."""
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterable, Sequence
 
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, shorten
 from diamond.dsl.vocabulary.consistency import ByLoss
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.roles import find_site_axis
+from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
+from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.roles import find_inter_site_axis, find_site_axis
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.site_summaries import shares_class_counts
@@ -97,6 +100,17 @@ def describe_metrics(scheme: Scheme, data: Dataset, plan: Plan) -> list[str]:
     else:
         lines.append("nothing of the model for those, since the sites' models agree")
     return lines
+
+
+def count_loss_steps(scheme: Scheme, plan: Plan, policies: Iterable[Policy]) -> int:
+    """Returns the fewest steps whose mean loss may leave a site's process."""
+    axis = find_inter_site_axis(scheme)
+    min_rows = max((policy.rows or DEFAULT_ROWS for policy in policies), default=1)
+    # The loss of a pass is that of all rows of all sites.
+    if axis is None or find_regime(scheme.model).step_reads_all_rows:
+        return 1
+    # The end of one epoch may have the same rows as the start of the next.
+    return math.ceil((2 * min_rows - 1) * axis.size / plan.batch)
 
 
 def _quote(name: object) -> str:

@@ -5,8 +5,7 @@ A session holds a scheme (the user's training configuration) with its data and m
 the scheme distills an ensemble, a second run then trains the student.
 """
 
-import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,11 +13,9 @@ from typing import Any
 import jax
 
 from diamond.dsl.vocabulary import Policy, Population
-from diamond.dsl.vocabulary.policy import DEFAULT_ROWS
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import (
     find_adaptive_period,
-    find_inter_site_axis,
     iter_strategies,
 )
 from diamond.dsl.vocabulary.scheme import student_of
@@ -28,10 +25,11 @@ from diamond.runtime.checkpoints.identity import Meta, describe_run, describe_st
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import wrap_value_errors
-from diamond.runtime.policy.daily_limit import enforce_policy
+from diamond.runtime.policy.daily_limit import collect_policies, enforce_policies
+from diamond.runtime.policy.disclosure import count_loss_steps
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.storage.run_layout import LEDGER_FILE, RunDirectory
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training import preflight
 from diamond.runtime.training.engine import Backend
@@ -92,32 +90,29 @@ def run_session(
         )
     if may_resize:
         check_partition(scheme)
-    policies = dict(policies or {})
-    if scheme.policy is not None:
-        policies[out / LEDGER_FILE] = scheme.policy
+    policies = collect_policies(scheme, out, policies or {})
+    min_loss_steps = 1
     if peers.num_processes > 1:
         # Building the program is collective, and only some sites may have a policy that
         # makes them certify it below.
         _ = session.program
+        min_loss_steps = count_loss_steps(scheme, session.plan, policies.values())
     limits = []
-    adaptive = find_adaptive_period(scheme)
     with fail_together(peers):
-        if policies and session.engine == "mesh":
+        if session.engine == "mesh":
             evaluates = count_held_out(session.data) > 0
-            limits = [
-                enforce_policy(scheme, session.plan, policy, path, evaluates=evaluates)
-                for path, policy in policies.items()
-            ]
-            # The bytes are counted from the plan, so the program has to match it.
-            session.certify()
-        elif adaptive and session.engine == "mesh":
-            # No choice of a period may lead to a program that has not been checked.
-            with progress.show_activity("compiling"):
-                session.certify()
+            limits = enforce_policies(
+                scheme, session.plan, policies, evaluates=evaluates
+            )
+            # Bytes are counted from the plan, so the program has to match it. Nor may
+            # the choice of a period lead to a program that has not been checked.
+            if policies or find_adaptive_period(scheme):
+                with progress.show_activity("compiling"):
+                    session.certify()
     schedule = replace(
         make_schedule(scheme.train),
-        limits=[limit for limit in limits if limit],
-        min_loss_steps=_count_loss_steps(session, policies.values()),
+        limits=limits,
+        min_loss_steps=min_loss_steps,
         may_resize=may_resize,
         may_change=may_change,
         counts_epochs=session.counts_epochs,
@@ -168,18 +163,6 @@ def run_session(
             student = _train_student(session, engine, run, meta, progress, result.steps)
             result = replace(result, student=student)
     return result
-
-
-def _count_loss_steps(session: Session, policies: Iterable[Policy]) -> int:
-    """Returns the fewest steps whose mean loss may leave this process."""
-    axis = find_inter_site_axis(session.scheme)
-    min_rows = max((policy.rows or DEFAULT_ROWS for policy in policies), default=1)
-    # The loss of a pass is that of all rows of all sites.
-    reads_all = find_regime(session.scheme.model).step_reads_all_rows
-    if axis is None or reads_all or session.peers.num_processes == 1:
-        return 1
-    # The end of one epoch may have the same rows as the start of the next.
-    return math.ceil((2 * min_rows - 1) * axis.size / session.plan.batch)
 
 
 def _train_student(
