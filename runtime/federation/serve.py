@@ -42,10 +42,9 @@ from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
 from diamond.runtime.islands.rounds.protocol import make_round_config
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.stop_signals import record_stop_signals
-from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.evaluations import check_metrics
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
+from diamond.runtime.training.preflight import preflight
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
@@ -201,11 +200,7 @@ def _plan(
         if not record.saved:  # The sites may mend their data, and describe it again.
             replace(record, gathered={}).write(options.run_dir)
         raise
-    session = study.session
-    train = scheme.train
-    if criteria := [rule for rule in (train.keep, train.stop) if rule is not None]:
-        shapes = session.data.example_shapes()
-        check_metrics(criteria, list_metrics(session.task, shapes))
+    preflight(study.session, progress.note, study.num_sites)
     return study
 
 

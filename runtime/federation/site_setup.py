@@ -18,6 +18,7 @@ from diamond.runtime.federation.study import Study, plan_study
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.policy.daily_limit import check_run
+from diamond.runtime.training.preflight import preflight
 
 Preview = tuple[Dataset, Study] | None
 
@@ -83,6 +84,7 @@ class SiteSetup:
                 require(False, "the use of malformed counts")
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
         self._check(study)
+        preflight(study.session, self.note, self._num_sites)
         return study
 
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:

@@ -15,7 +15,7 @@ from typing import Any
 import jax
 
 from diamond.dsl.emit import emit_scheme
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Scheme, members
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.islands.check import check_scheme
@@ -26,11 +26,9 @@ from diamond.runtime.islands.result import IslandCounts, collect_result
 from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.system.stop_signals import record_stop_signals
-from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.evaluations import check_metrics
-from diamond.runtime.training.idle_settings import describe_idle_settings
 from diamond.runtime.training.metrics import MetricsCallback
+from diamond.runtime.training.preflight import preflight
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
@@ -85,11 +83,7 @@ def launch_islands(
         run_dir=run_dir,
     )
     scheme = session.scheme
-    if criteria := [rule for rule in (scheme.train.keep, scheme.train.stop) if rule]:
-        shapes = session.data.example_shapes()
-        check_metrics(criteria, list_metrics(session.task, shapes))
-    for warning in describe_idle_settings(scheme.train, session.data):
-        progress.note(f"warning: {warning}")
+    preflight(session, progress.note, members.count_batch_shards(scheme))
     num_members = session.plan.axes[0].size + num_spares
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(

@@ -6,36 +6,12 @@ checkpointed state, and a resumed run or `diamondc status` reaches the same deci
 """
 
 import math
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Mapping
 
-from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.evaluation import Best, Patience, is_lower_better
-from diamond.dsl.vocabulary.parallelism import Population
-from diamond.dsl.vocabulary.tables import term_name
-from diamond.runtime.failures import InvalidSchemeError
 
 # Non-finite values come back from the JSON log as None.
 LoggedMetrics = Mapping[str, float | None]
-
-
-def check_metrics(
-    criteria: Iterable[Best | Patience | Population], names: Sequence[str]
-) -> None:
-    """Checks, before training, that every criterion refers to an available metric.
-
-    Args:
-        criteria: The run's `keep`, `stop` and `population`.
-        names: The metrics that evaluation will report.
-
-    Raises:
-        InvalidSchemeError: If a criterion names any other metric.
-    """
-    for criterion in criteria:
-        if criterion.metric not in names:
-            raise InvalidSchemeError(
-                f"`{term_name(criterion)}` uses the unknown metric "
-                f"`{criterion.metric}`: this run reports {join_words(names, 'and')}"
-            )
 
 
 def find_best_step(

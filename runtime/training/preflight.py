@@ -1,39 +1,75 @@
-"""Finds problems with a user's data and metrics before the first step is taken."""
+"""Finds problems with a run's data and metrics before the first step is taken."""
 
 import contextlib
 from collections.abc import Iterator
 
 import jax
+import numpy as np
 from jax.extend.core import Jaxpr
 
 from diamond.compiler.compat import iter_inner_jaxprs
 from diamond.compiler.program.batches import split_examples
 from diamond.compiler.step.task import Task
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary import Train
+from diamond.dsl.vocabulary import CrossEntropy, Population, Train
 from diamond.dsl.vocabulary.evaluation import is_lower_better
+from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import make_batch_shapes
+from diamond.runtime.data.dataset import LogFn, make_batch_shapes
+from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import FunctionDataset, count_held_out
 from diamond.runtime.failures import InvalidSchemeError, format_reason
+from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.engine import Engine
+from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 # A function that pads each batch to its longest example shows it within this many.
 NUM_TRIED_BATCHES = 3
+MAX_IGNORED_BATCHES = 100
 # Reported by Diamond itself, so that no user doubts which direction is better.
 _KNOWN_METRICS = ("loss", "accuracy", "perplexity", "f1", "auroc", "r2")
 
 
-def check_data(data: Dataset, task: Task, num_steps: int) -> None:
+def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
+    """Makes the checks that every run begins with. They trace, and send nothing.
+
+    Args:
+        session: What is to be trained. A coordinator's has made-up examples.
+        note: Receives the warnings.
+        num_shards: Into how many parts a batch is cut for members that evaluate alone.
+
+    Raises:
+        InvalidSchemeError: If a metric is unknown, or an evaluation would fail.
+        DataError: If the first batches vary.
+    """
+    train, data, task = session.scheme.train, session.data, session.task
+    populations = [each for _, each in iter_strategies(session.scheme, Population)]
+    criteria = [each for each in (train.keep, train.stop, *populations) if each]
+    names = list_metrics(task, data.example_shapes()) if criteria else []
+    for criterion in criteria:
+        if criterion.metric not in names:
+            raise InvalidSchemeError(
+                f"`{term_name(criterion)}` uses the unknown metric "
+                f"`{criterion.metric}`: this run reports {join_words(names, 'and')}"
+            )
+    idle = describe_idle_settings(train, data)
+    for warning in (*idle, *describe_narrow_arithmetic(data, task)):
+        note(f"warning: {warning}")
+    for direction in describe_directions(train):
+        note(direction)
+    check_data(data, task, train.steps, num_shards)
+
+
+def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -> None:
     """Raises if the first batches vary, or the held-out data cannot be evaluated."""
     shapes = data.example_shapes()
     if isinstance(data, FunctionDataset) and data.num_examples is None:
         for step in range(1, min(num_steps, NUM_TRIED_BATCHES)):
             data.batch_at(step)
-    batch_size = next(iter(shapes.values())).shape[0]
+    batch_size = next(iter(shapes.values())).shape[0] // num_shards
     if not task.measures_batches:
         return
     batches = split_examples(count_held_out(data), batch_size, joins=True)
@@ -54,6 +90,27 @@ def try_evaluation(engine: Engine, data: Dataset, seed: int) -> None:
     # A population may have no best member yet: a metric can be NaN before training.
     with contextlib.suppress(NonFiniteError):
         engine.evaluate(engine.init(jax.random.key(seed)), data.held_out())
+
+
+def describe_idle_settings(train: Train, data: Dataset) -> Iterator[str]:
+    """Yields a warning for each setting of `train` that `data` defeats."""
+    criteria = [name for name in ("keep", "stop") if getattr(train, name) is not None]
+    if criteria and not count_held_out(data):
+        for name in criteria:
+            yield (
+                f"`{name}` has no effect, because no data is held out: set `held_out`, "
+                f"or remove `{name}`"
+            )
+    # A process with only its own site's files cannot read a whole batch.
+    can_read = not isinstance(data, SiteDataset) or data.has_all_sites
+    ignore = train.loss.ignore if isinstance(train.loss, CrossEntropy) else None
+    if ignore is not None and can_read and "y" in data.example_shapes():
+        steps = range(min(train.steps, MAX_IGNORED_BATCHES))
+        if all((np.asarray(data.batch_at(s)["y"]) == ignore).all() for s in steps):
+            yield (
+                f"every target of the first {len(steps)} batches is {ignore}, which "
+                "the loss ignores, so they teach nothing: check `ignore` and the data"
+            )
 
 
 def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:

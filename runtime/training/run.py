@@ -8,15 +8,13 @@ the scheme distills an ensemble, a second run then trains the student.
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import jax
 
-from diamond.dsl.vocabulary import Policy, Population
+from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import (
     find_adaptive_period,
-    iter_strategies,
 )
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
@@ -30,13 +28,10 @@ from diamond.runtime.policy.disclosure import count_loss_steps
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.tasks.metrics import list_metrics
-from diamond.runtime.training import preflight
 from diamond.runtime.training.engine import Backend
-from diamond.runtime.training.evaluations import check_metrics
-from diamond.runtime.training.idle_settings import describe_idle_settings
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import MetricsCallback
+from diamond.runtime.training.preflight import preflight, try_evaluation
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
@@ -121,20 +116,8 @@ def run_session(
     )
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)
     steps, stop = scheme.train.steps, scheme.train.stop
-    # Catch a misspelled metric now rather than at the first evaluation.
-    criteria: list[Any] = [x for x in (scheme.train.keep, stop) if x is not None]
-    criteria += [strategy for _, strategy in iter_strategies(scheme, Population)]
-    if criteria:
-        shapes = session.data.example_shapes()
-        check_metrics(criteria, list_metrics(session.task, shapes))
     with fail_together(peers):
-        for warning in describe_idle_settings(scheme.train, session.data):
-            progress.note(f"warning: {warning}")
-        for warning in preflight.describe_narrow_arithmetic(session.data, session.task):
-            progress.note(f"warning: {warning}")
-        for note in preflight.describe_directions(scheme.train):
-            progress.note(note)
-        preflight.check_data(session.data, session.task, steps)
+        preflight(session, progress.note)
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         digests = session.data.fingerprint.digests
         meta = describe_run(scheme, session.engine, digests, session.user_parts)
@@ -145,7 +128,7 @@ def run_session(
             progress.note("warning: `metrics` have no effect, as no data is held out")
         elif session.has_user_metrics:
             with progress.show_activity("trying the metrics"):
-                preflight.try_evaluation(engine, session.data, scheme.train.seed)
+                try_evaluation(engine, session.data, scheme.train.seed)
         result = train(
             engine,
             session.data,
