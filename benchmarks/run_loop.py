@@ -16,6 +16,7 @@ from benchmarks.interleave import Ratio, compared
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 
 STEPS, FEATURES, WIDTH = 200, 256, 1024
@@ -49,9 +50,11 @@ def measure() -> Ratio:
 
         def in_a_run() -> float:
             with open_run(Path(folder, str(next(numbers))), "own") as run:
-                result = train(
-                    MeshEngine(program, data), data, TrainingSchedule(STEPS), run
+                engine, store = (
+                    MeshEngine(program, data),
+                    RunStore(run, data.fingerprint),
                 )
+                result = train(engine, data, TrainingSchedule(STEPS), store)
             assert result.steps_per_second is not None
             return STEPS / result.steps_per_second
 

@@ -65,7 +65,7 @@ def member(
             # The scheme arrives as text. `file` only anchors its relative data paths.
             session = open_session(scheme, Path(file).parent, engine=None, run_dir=out)
             job = Job(session, RunDirectory(out))
-            job.checkpointer.load_checksums()
+            job.store.load_checksums()
             train = compile_member(job, devices)
             train(job, WatchdogLink(link, patience) if patience else link)
         except ConnectionError:

@@ -42,6 +42,7 @@ from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.run_store import WAY_OUT
 
 REDIAL_SECONDS = 2.0
 
@@ -99,9 +100,7 @@ def join_study(
 
 
 def _make_foreign_run_error(run: RunDirectory) -> SetupError:
-    return SetupError(
-        f"{run.path} has another run; choose another directory with --out"
-    )
+    return SetupError(f"{run.path} has another run; {WAY_OUT}")
 
 
 class _Site:

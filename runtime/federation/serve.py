@@ -47,6 +47,7 @@ from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.training.preflight import preflight
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.run_store import WAY_OUT, describe_session
 from diamond.runtime.training.schedule import make_schedule
 
 
@@ -132,7 +133,7 @@ def serve_sites(
                 options.patience,
                 progress.note,
             )
-            record.meta = _describe(study)
+            record.meta = describe_session(study.session)
             result = _train(
                 study, transport, record, run, min_sites, signals, options, progress
             )
@@ -169,24 +170,21 @@ def _open_record(
     """Returns the record for serving `scheme`, and its study once sites have come."""
     record, text = read_record(run.path), emit_scheme(scheme)
     if not record.scheme and run.list_saved_steps():
-        raise SetupError(
-            f"{run.path} has a run that was not served; choose another directory "
-            "with --out"
-        )
+        raise SetupError(f"{run.path} has a run that was not served; {WAY_OUT}")
     if text != record.scheme:
         record.scheme, record.result = text, None
         if not record.saved:
             record.gathered = {}
     if not record.gathered:
         return record, None
-    way_out = "choose another directory with --out"
     if len(record.gathered[protocol.SUMMARY]) != scheme.mesh[0].size:
         raise SetupError(
-            f"{run.path} has a run with another number of sites; {way_out}"
+            f"{run.path} has a run with another number of sites; {WAY_OUT}"
         )
     study = _plan(scheme, record, options, progress)
     if record.saved:
-        identity.check_identity(record.meta, _describe(study) | {"way_out": way_out})
+        current = describe_session(study.session) | {"way_out": WAY_OUT}
+        identity.check_identity(record.meta, current)
     return record, study
 
 
@@ -202,11 +200,6 @@ def _plan(
         raise
     preflight(study.session, progress.note, study.num_sites)
     return study
-
-
-def _describe(study: Study) -> identity.Meta:
-    session = study.session
-    return identity.describe_run(session.scheme, "mesh", {}, session.user_parts)
 
 
 def _train(

@@ -62,7 +62,9 @@ class SiteDuties:
     def restore(self, instruction: Instruction) -> State:
         """Loads the site's own checkpoint."""
         step = instruction.step
-        require(step in self._models.store.all_steps(), f"the state of step {step:,}")
+        require(
+            step in self._models.checkpoints.all_steps(), f"the state of step {step:,}"
+        )
         self._progress.note(f"resuming from step {step:,}")
         return self._models.restore(step)
 
@@ -109,7 +111,7 @@ class SiteDuties:
             )
             saves_mean = bool(mean and may_be_result)
             is_common = saves_mean or replicas_agree_after(scheme, step)
-            self._models.store.best_step = instruction.best_step
+            self._models.checkpoints.best_step = instruction.best_step
             if instruction.restores:
                 self._models.update_scheme(state)
             else:

@@ -16,18 +16,15 @@ from typing import Any
 import numpy as np
 
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Train, members
-from diamond.runtime.checkpoints import identity
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
 from diamond.runtime.islands.messages import MEASURED, NON_FINITE, Message
-from diamond.runtime.processes import ALONE
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.mesh_engine import MeshEngine
+from diamond.runtime.training.run_store import open_store
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
@@ -40,8 +37,7 @@ class Job:
         has_server: True if members push gradients to a parameter server, false if they
             exchange in rounds.
         batch_size: Number of examples in a global batch.
-        checkpointer: Saves the states. Only the launcher may call its `recover`.
-        store: The checkpoints in the run directory.
+        store: The checkpoints. Only the launcher may call its `recover`.
     """
 
     def __init__(
@@ -51,24 +47,12 @@ class Job:
         warn: Callable[[str], None] = warnings.warn,
     ) -> None:
         scheme = session.scheme
-        self.session, self._run = session, run
+        self.session = session
         self.has_server = members.needs_server(members.find_outer_replicas(scheme))
-        self.checkpointer = Checkpointer(
-            run,
-            session.data.fingerprint,
-            session.inputs,
-            ALONE,
-            warn,
-            find_frozen_tensors(session.plan),
-        )
-        self.store = self.checkpointer.store
         # Rounds use the state layout of the mesh engine, so either engine can resume
         # from the other's checkpoints.
-        engine = "server" if self.has_server else "mesh"
-        digests = session.data.fingerprint.digests
-        self._identity = identity.describe_run(
-            scheme, engine, digests, session.user_parts
-        )
+        layout = "server" if self.has_server else "mesh"
+        self.store = open_store(session, run, warn, layout)
         self.batch_size = next(iter(session.data.example_shapes().values())).shape[0]
         self._num_shards = members.count_batch_shards(scheme)
         self._shard_size = self.batch_size // self._num_shards
@@ -87,8 +71,8 @@ class Job:
         periods = train.checkpoint, train.evaluate, train.steps
         if any(period and (step + 1) % period == 0 for period in periods):
             # Whoever saves the state has not read the blocks of the other members.
-            data_files = self.session.data.fingerprint.files
-            checksums = ChecksumStore(self._run.blocks, 1 + index, data_files)
+            blocks, files = self.store.run.blocks, self.store.fingerprint.files
+            checksums = ChecksumStore(blocks, 1 + index, files)
             checksums.load()
             checksums.write()
         return shard
@@ -113,20 +97,10 @@ class Job:
         Raises:
             SetupError: If the checkpoint was trained with a different scheme or data.
         """
-        step = self.store.latest_step()
-        if step is None:
-            return 0, 0
-        fingerprint = self.session.data.fingerprint
-        saved = identity.migrate_digests(self.store.metadata(step), fingerprint)
-        identity.check_identity(
-            saved, self._identity | {"way_out": "choose another directory with --out"}
-        )
+        step = self.store.checkpoints.latest_step()
+        saved, _ = self.store.compare(step)
         # Checkpoints of the mesh engine store no clock, since it equals the step there.
-        return step, saved.get("clock", step)
-
-    def find_skipped(self, step: int) -> SkippedBatches:
-        """Returns the batches that were skipped before the checkpoint of `step`."""
-        return SkippedBatches.from_meta(self.store.metadata(step) if step else {})
+        return step or 0, saved.get("clock", step or 0)
 
     def save(
         self,
@@ -147,19 +121,19 @@ class Job:
 
         Raises:
             NonFiniteError: If the state has a NaN or infinity that it did not start
-                with; see `Checkpointer.allow_non_finite_of`.
+                with; see `RunStore.allow_non_finite_of`.
             RunError: If it cannot be written.
         """
         # An incomplete group can advance the clock without completing another step.
-        is_saved = step in self.store.all_steps()
-        if is_saved and self.store.metadata(step).get("clock", step) == clock:
+        checkpoints = self.store.checkpoints
+        is_saved = step in checkpoints.all_steps()
+        if is_saved and checkpoints.metadata(step).get("clock", step) == clock:
             return
-        meta = self._identity | SkippedBatches(tuple(left_out)).to_meta()
-        self.store.best_step = best_step
+        checkpoints.best_step = best_step
         state = state._replace(step=np.asarray(step, np.int32))
-        self.checkpointer.save(state, meta | {"clock": clock})
+        self.store.save(state, **SkippedBatches(tuple(left_out)).to_meta(), clock=clock)
         # The next save may be another member's, which must find this one complete.
-        self.checkpointer.wait()
+        self.store.wait()
 
 
 class NonFiniteLossError(NonFiniteError):

@@ -33,6 +33,7 @@ from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.session import open_session
+from diamond.runtime.training.skipped_batches import SkippedBatches
 
 
 def launch_islands(
@@ -90,16 +91,12 @@ def launch_islands(
             open_run(run_dir, scheme.name, steps=scheme.train.steps)
         )
         job = Job(session, run, progress.note)
-        job.checkpointer.recover()
-        start_step, _ = job.find_start()
-        job.checkpointer.load_checksums()
+        saved, _ = job.store.recover()
+        start_step = job.store.latest_step or 0
         if start_step < scheme.train.steps:
-            job.store.check_free_space(_estimate_state(job))
+            job.store.checkpoints.check_free_space(_estimate_state(job))
         # A last round may go past the length, so only a shortened run is meant.
-        saved_steps = (
-            job.store.metadata(start_step).get("steps", 0) if start_step else 0
-        )
-        if min(start_step, saved_steps) > scheme.train.steps:
+        if min(start_step, saved.get("steps", 0)) > scheme.train.steps:
             progress.note(
                 f"warning: {run.path} is already at step {start_step:,}, beyond the "
                 f"{scheme.train.steps:,} steps of the scheme"
@@ -120,8 +117,8 @@ def launch_islands(
         controller = RunController(
             make_schedule(scheme.train),
             journal.metrics_log.evaluations,
-            job.checkpointer.saved_steps,
-            job.find_skipped(start_step),
+            job.store.saved_steps,
+            SkippedBatches.from_meta(saved),
         )
         coordinator = make_coordinator(
             job, min_members, job.find_start, log_event, controller

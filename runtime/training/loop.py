@@ -11,7 +11,7 @@ with its own data, as in federated learning.
 
 import contextlib
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,10 +23,8 @@ from diamond.runtime.console.progress import (
 )
 from diamond.runtime.data import DataError, Dataset, LocalDataset
 from diamond.runtime.failures import RunError, RunInterruptedError
-from diamond.runtime.processes import ALONE, Peers
+from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine, Evaluation, iter_steps
 from diamond.runtime.training.loss_tracker import LossTracker
@@ -40,6 +38,7 @@ from diamond.runtime.training.metrics import (
 from diamond.runtime.training.profiler import Profiler
 from diamond.runtime.training.restorer import Restorer
 from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
 from diamond.runtime.training.site_metrics import find_worst_site
@@ -51,14 +50,11 @@ def train(
     engine: Engine,
     dataset: Dataset,
     schedule: TrainingSchedule,
-    run: RunDirectory,
+    store: RunStore,
     *,
-    meta: Mapping[str, Any] | None = None,
-    progress: Progress | None = None,
-    peers: Peers = ALONE,
-    log_to: MetricsCallback | None = None,
     name: str | None = None,
-    inputs: Mapping[str, Any] | None = None,
+    progress: Progress | None = None,
+    log_to: MetricsCallback | None = None,
     work: ExampleWork = UNKNOWN_WORK,
 ) -> TrainingResult:
     """Trains to completion, resuming from the latest checkpoint if there is one.
@@ -67,13 +63,10 @@ def train(
         engine: Initializes, steps and evaluates the state.
         dataset: Source of batches, which must be a pure function of the step.
         schedule: How to start and stop, and how often to evaluate, checkpoint and log.
-        run: The run directory, locked with `open_run`.
-        meta: Result of `describe_run`, stored in checkpoints and checked on resume.
-        progress: Progress reporter. Silent by default.
-        peers: The process group. Only rank 0 writes the metrics log.
-        log_to: Receives the numbers of each record of the log.
+        store: Has the run directory, and the processes. Only rank 0 writes the log.
         name: If given, the run is described anew once its checkpoint is accepted.
-        inputs: `Session.inputs`, to keep beside the checkpoints that they belong to.
+        progress: Progress reporter. Silent by default.
+        log_to: Receives the numbers of each record of the log.
         work: What an example amounts to, for reporting the throughput.
 
     Returns:
@@ -85,31 +78,12 @@ def train(
         RunInterruptedError: After saving a checkpoint on a stop signal.
         SetupError: If the checkpoint is incompatible, or a new one would not fit.
     """
-    progress = progress or NoProgress()
+    progress, run, peers = progress or NoProgress(), store.run, store.peers
     batch_size = next(iter(dataset.example_shapes().values())).shape[0]
     batch_size = engine.step_examples or batch_size
-    fingerprint = dataset.fingerprint
     if peers.num_processes > 1:
         dataset = LocalDataset(dataset, engine.rows)
-    checkpointer = Checkpointer(
-        run,
-        fingerprint,
-        inputs or {},
-        peers,
-        progress.note,
-        engine.frozen_tensors,
-        engine.may_diverge,
-    )
-    restorer = Restorer(
-        engine,
-        schedule,
-        run,
-        checkpointer,
-        fingerprint,
-        dict(meta or {}),
-        progress,
-        batch_size,
-    )
+    restorer = Restorer(engine, schedule, store, progress, batch_size)
     with contextlib.ExitStack() as stack:
         stack.callback(progress.stop)
         signals = stack.enter_context(SignalListener(progress).listen())
@@ -135,7 +109,7 @@ def train(
                 if name is not None:
                     run.write_info(name, schedule.total_steps, schedule.stop)
         if not changes:  # Otherwise the checkpoint needs the inputs that it has.
-            checkpointer.write_inputs()
+            store.write_inputs()
         elif step < schedule.total_steps:
             log.write(restorer.describe_changes(step, changes))
         # Every rank needs the history for early stopping, but only rank 0 has the log.
@@ -160,12 +134,12 @@ def train(
             loss_tracker.stopwatch,
         )
         stack.callback(profiler.close)
-        stack.enter_context(checkpointer.finish_writes())
+        stack.enter_context(store.finish_writes())
         return _Loop(
             engine=engine,
             dataset=dataset,
             schedule=schedule,
-            checkpointer=checkpointer,
+            store=store,
             restorer=restorer,
             loss_tracker=loss_tracker,
             profiler=profiler,
@@ -177,9 +151,9 @@ def train(
                 schedule, signals, consensus, restorer.skipped, peers.num_processes
             ),
             controller=RunController(
-                schedule, dict(evaluations), checkpointer.saved_steps, restorer.skipped
+                schedule, dict(evaluations), store.saved_steps, restorer.skipped
             ),
-        ).run(state, run)
+        ).run(state)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -189,7 +163,7 @@ class _Loop:
     engine: Engine
     dataset: Dataset
     schedule: TrainingSchedule
-    checkpointer: Checkpointer
+    store: RunStore
     restorer: Restorer
     loss_tracker: LossTracker
     profiler: Profiler
@@ -201,19 +175,19 @@ class _Loop:
     controller: RunController
     check_until: int = 0  # Up to this step, the state is checked after every step.
 
-    def run(self, state: Any, run: RunDirectory) -> TrainingResult:
+    def run(self, state: Any) -> TrainingResult:
         """Trains to the end, rolling back on non-finite values if so configured."""
         first_step = int(state.step)
-        store = self.checkpointer.store
+        checkpoints = self.store.checkpoints
         while True:
             # Recompute after a rollback, since the best step may have failed to save.
-            store.best_step = self.controller.best_step
+            checkpoints.best_step = self.controller.best_step
             try:
                 state, evaluation = self._run_steps(state)
                 break
             except NonFiniteError as error:
                 if self.schedule.non_finite == "stop":
-                    saved = self.checkpointer.describe_latest()
+                    saved = self.store.describe_latest()
                     sequel = f", so training stopped; {saved}"
                     raise DivergedError(str(error), sequel) from None
                 # The traceback refers to the diverged state. Free that state before
@@ -225,20 +199,24 @@ class _Loop:
         step = int(state.step)
         rate = (step - first_step) / self.loss_tracker.stopwatch.total_seconds
         if step == first_step:
-            store.best_step = self.restorer.find_saved_best(self.controller)
+            checkpoints.best_step = self.restorer.find_saved_best(self.controller)
         evaluations = self.controller.evaluations
-        best = {} if store.best_step is None else evaluations[store.best_step]
+        best = (
+            {} if checkpoints.best_step is None else evaluations[checkpoints.best_step]
+        )
         return TrainingResult(
             steps=step,
             loss=self.log.last_loss,
             metrics=evaluation.overall,
             steps_per_second=rate if step > first_step else None,
-            checkpoint=store.path(step),
-            best_step=store.best_step,
+            checkpoint=checkpoints.path(step),
+            best_step=checkpoints.best_step,
             # Metrics read back from the JSON log have None for non-finite values.
             best_metrics={k: math.nan if v is None else v for k, v in best.items()},
             sites=tuple(evaluation.per_site),
-            **self.engine.conclude(state, run, store.best_step or step),
+            **self.engine.conclude(
+                state, self.store.run, checkpoints.best_step or step
+            ),
         )
 
     def _run_steps(self, state: Any) -> tuple[Any, Evaluation]:
@@ -264,7 +242,7 @@ class _Loop:
                     self.loss_tracker.add(step, outputs)
                     self.profiler.finish_if_due(state)
                     if step <= self.check_until:
-                        self.checkpointer.check_finite(state)
+                        self.store.check_finite(state)
                     if self.engine.is_done(state):
                         self.log.write({"step": step, CONVERGED: True})
                         break
@@ -286,7 +264,7 @@ class _Loop:
             # already started a step for which this rank has no batch.
             if step > 0 and self.stop_requests.stop_without_data(step):
                 self._save(state)
-            raise RunError(f"{error}; {self.checkpointer.describe_latest()}") from error
+            raise RunError(f"{error}; {self.store.describe_latest()}") from error
 
     @contextlib.contextmanager
     def _dispatch(self, state: Any) -> Iterator[None]:
@@ -298,8 +276,8 @@ class _Loop:
                 stack.enter_context(self.progress.show_activity("compiling"))
                 # Compilation can take minutes. With no unsaved progress, a signal need
                 # not wait for it.
-                if step == (self.checkpointer.latest_step or 0):
-                    self.checkpointer.wait()
+                if step == (self.store.latest_step or 0):
+                    self.store.wait()
                     stack.enter_context(self.signals.exit_immediately())
             yield
 
@@ -324,7 +302,7 @@ class _Loop:
             summary = format_metrics(site_metrics[worst])
             self.progress.note(f"step {step:,}: worst site, {worst}: {summary}")
         if self.controller.record_evaluation(step, metrics):
-            self.checkpointer.store.best_step = step
+            self.store.checkpoints.best_step = step
             self._save(state)
         return Evaluation(metrics, site_metrics)
 
@@ -338,29 +316,29 @@ class _Loop:
         # Flushing checks the losses, so no checkpoint follows a non-finite one.
         self.loss_tracker.flush()
         step = int(state.step)
-        if step != self.checkpointer.latest_step:
+        if step != self.store.latest_step:
             with self.loss_tracker.stopwatch.paused():
                 meta = self.restorer.make_meta(step) | self.engine.describe_state(state)
-                self.checkpointer.save(state, meta)
+                self.store.save(state, **meta)
             self.controller.record_save(step)
             self.controller.skipped.num_rollbacks = 0
 
     def _save_and_wait(self, state: Any) -> None:
         self._save(state)
         with self.loss_tracker.stopwatch.paused():
-            self.checkpointer.wait()
+            self.store.wait()
 
     def _stop_if_requested(self, state: Any, data_error: BaseException | None) -> None:
         """Saves and raises if all processes have agreed to stop after this step."""
         step = int(state.step)
         reason = self.stop_requests.poll(
-            step, data_error, has_save_failed=self.checkpointer.has_failed
+            step, data_error, has_save_failed=self.store.has_failed
         )
         if reason is None:
             return
         self._save_and_wait(state)
         if isinstance(reason, str):
-            raise RunError(f"{reason}; {self.checkpointer.describe_latest()}")
+            raise RunError(f"{reason}; {self.store.describe_latest()}")
         raise RunInterruptedError(
             f"stopped after step {step}; checkpoint saved, rerun the command to resume",
             signal_number=reason,
@@ -368,7 +346,7 @@ class _Loop:
 
     def _roll_back(self, failure: NonFiniteError) -> Any:
         """Skips the batches that led to `failure` and returns the last saved state."""
-        step = self.checkpointer.latest_step or 0
+        step = self.store.latest_step or 0
         skipped = self.controller.roll_back(step, failure)
         self.progress.note(
             f"{failure}: rolling back to step {step} and skipping {len(skipped)} "

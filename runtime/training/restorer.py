@@ -13,15 +13,13 @@ from diamond.runtime.checkpoints import abstract_state, identity
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.reader import RESETTABLE_PREFIXES
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.checkpointer import Checkpointer
 from diamond.runtime.training.comparability import count_examples, measures_differently
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import RESTARTS_COMPARISON, Record
+from diamond.runtime.training.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import SkippedBatches
 
@@ -32,10 +30,7 @@ class Restorer:
     Args:
         engine: Creates the initial state.
         schedule: The run's seed and length, and the changes that it accepts on resume.
-        run: The locked run directory.
-        checkpointer: Has the checkpoints.
-        fingerprint: Digests that identify the dataset.
-        meta: Result of `describe_run`, stored in checkpoints and checked on resume.
+        store: Has the checkpoints, and the description of this run.
         progress: Receives notes for the user.
         batch_size: Examples per step.
 
@@ -49,20 +44,13 @@ class Restorer:
         self,
         engine: Engine,
         schedule: TrainingSchedule,
-        run: RunDirectory,
-        checkpointer: Checkpointer,
-        fingerprint: Fingerprint,
-        meta: identity.Meta,
+        store: RunStore,
         progress: Progress,
         batch_size: int,
     ) -> None:
         self._engine = engine
         self._schedule = schedule
-        self._run = run
-        self._checkpointer = checkpointer
-        self._store = checkpointer.store
-        self._fingerprint = fingerprint
-        self._meta = meta
+        self._store, self._checkpoints = store, store.checkpoints
         self._progress = progress
         self._batch_size = batch_size
         # How many more examples the steps so far had than at the present batch size.
@@ -82,29 +70,33 @@ class Restorer:
                 the disk has no room for another one.
             RunError: If the checkpoint is not finite, or all checkpoints are corrupt.
         """
-        self.resumed_step = step = self._checkpointer.recover(self._init_state)
-        changes: list[str] = []
+        schedule = self._schedule
+        saved_meta, changes = self._store.recover(
+            self._init_state,
+            may_resize=schedule.may_resize,
+            may_change=schedule.may_change,
+        )
+        self.resumed_step = step = self._store.latest_step
         if step is None:
             with self._progress.show_activity("initializing"):
                 state = self._init_state()
         else:
-            state, changes = self._resume(step)
-        self._checkpointer.load_checksums()
-        if int(state.step) < self._schedule.total_steps:
-            self._store.check_free_space(state)
+            state = self._resume(step, saved_meta, changes)
+        if int(state.step) < schedule.total_steps:
+            self._checkpoints.check_free_space(state)
         return state, changes
 
     def restore_latest(self) -> Any:
         """Returns the last saved state for a rollback, or the initial state if none."""
-        self._checkpointer.wait()
-        if (step := self._checkpointer.latest_step) is None:
+        self._store.wait()
+        if (step := self._store.latest_step) is None:
             return self._init_state()
-        return self._store.restore(step, self._abstract_state)
+        return self._checkpoints.restore(step, self._abstract_state)
 
     def make_meta(self, step: int) -> identity.Meta:
-        """Returns the metadata from which a later run can resume at `step`."""
+        """Returns the position from which a later run can resume at `step`."""
         examples = {"examples": step * self._batch_size + self._extra_examples}
-        return self._meta | self.skipped.to_meta() | examples
+        return self.skipped.to_meta() | examples
 
     def describe_changes(self, step: int, changes: list[str]) -> Record:
         """Returns the log's record of the settings that have changed at `step`."""
@@ -130,40 +122,29 @@ class Restorer:
 
     def _read_saved_keep(self) -> Best | None:
         """Returns the `keep` of the latest checkpoint, which inference goes by."""
-        step = self._checkpointer.latest_step
-        meta = {} if step is None else self._store.metadata(step)
+        step = self._store.latest_step
+        meta = {} if step is None else self._checkpoints.metadata(step)
         if "scheme" not in meta:
             return self._schedule.keep
-        return identity.read_saved_scheme(meta, self._run.path).train.keep
+        return identity.read_saved_scheme(meta, self._store.run.path).train.keep
 
     def _init_state(self) -> Any:
         """Returns the initial state, and records its shapes and non-finite leaves."""
         state = self._engine.init(jax.random.key(self._schedule.seed))
         self._abstract_state = abstract_state(state)
-        self._checkpointer.allow_non_finite_of(state)
+        self._store.allow_non_finite_of(state)
         return state
 
-    def _resume(self, step: int) -> tuple[Any, list[str]]:
-        """Checks and restores `step`. Returns the same as `restore_or_init`."""
-        meta, schedule = self._meta, self._schedule
-        saved_meta = identity.migrate_digests(
-            self._store.metadata(step), self._fingerprint
-        )
-        changes = identity.check_identity(
-            saved_meta,
-            meta,
-            may_resize=schedule.may_resize,
-            may_change=schedule.may_change,
-        )
+    def _resume(self, step: int, saved_meta: identity.Meta, changes: list[str]) -> Any:
+        """Restores `step`, given what `RunStore.recover` has found."""
+        meta, schedule, path = self._store.meta, self._schedule, self._store.run.path
         self._count_examples(step, saved_meta)
         if changes:
-            self.restarts_comparison = measures_differently(
-                saved_meta, meta, self._run.path
-            )
+            self.restarts_comparison = measures_differently(saved_meta, meta, path)
             self._progress.note("\n  ".join(["the scheme has changed:", *changes]))
         if step > schedule.total_steps:
             raise SetupError(
-                f"{self._store.directory.parent} is at step {step},"
+                f"{path} is at step {step},"
                 f" beyond the {schedule.total_steps} steps of the scheme"
             )
         identity.note_changes(saved_meta, meta, self._progress.note)
@@ -179,18 +160,18 @@ class Restorer:
         if step == schedule.total_steps:
             note += "; nothing is left to train"
         self._progress.note(note)
-        if name := self._checkpointer.find_non_finite(state):
+        if name := self._store.find_non_finite(state):
             raise RunError(
                 f"`{name}` in the checkpoint of step {step} is not finite: move "
-                f"{self._store.path(step)} elsewhere, or choose another output "
+                f"{self._checkpoints.path(step)} elsewhere, or choose another output "
                 "directory"
             )
-        return state, changes
+        return state
 
     def _count_examples(self, step: int, saved: identity.Meta) -> None:
         """Reads how many examples were trained on, which decides where epochs end."""
         num_examples = count_examples(
-            saved, self._meta, self._run.path, step, self._batch_size
+            saved, self._store.meta, self._store.run.path, step, self._batch_size
         )
         self._extra_examples = num_examples - step * self._batch_size
         extra_steps = int(self._extra_examples / self._batch_size)
@@ -204,12 +185,12 @@ class Restorer:
 
     def _restore_onto_mesh(self, step: int, saved_meta: identity.Meta) -> Any:
         """Restores a state whose replica count or sharding may differ from ours."""
-        store = self._store
+        store, meta = self._checkpoints, self._store.meta
         # Even a resumed run is initialized, to get the shardings to restore to.
         abstract = abstract_state(self._init_state())
-        if resized_axis := identity.find_resized_axis(saved_meta, self._meta):
+        if resized_axis := identity.find_resized_axis(saved_meta, meta):
             return store.restore_resized(step, abstract, resized_axis)
-        if plans := self._engine.plan_resharding(saved_meta, self._meta):
+        if plans := self._engine.plan_resharding(saved_meta, meta):
             return store.restore_resharded(step, abstract, *plans)
         return store.restore(step, abstract)
 
@@ -223,7 +204,9 @@ class Restorer:
             if name.startswith(RESETTABLE_PREFIXES)
         }
         del initial_state  # Two full states may not fit in device memory.
-        state, reset_paths = self._store.restore_changed(step, abstract, fallbacks)
+        state, reset_paths = self._checkpoints.restore_changed(
+            step, abstract, fallbacks
+        )
         # Those parts derive from the initial parameters, and would pull the model back.
         return (
             self._engine.reset_exchanges(state, reset_paths) if reset_paths else state

@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.roles import (
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.checkpoints import CheckpointReader, abstract_state
-from diamond.runtime.checkpoints.identity import Meta, describe_run, describe_student
+from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import wrap_value_errors
@@ -27,13 +27,13 @@ from diamond.runtime.policy.daily_limit import collect_policies, enforce_policie
 from diamond.runtime.policy.disclosure import count_loss_steps
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.engine import Backend
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.preflight import preflight, try_evaluation
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.run_store import RunStore, open_store
 from diamond.runtime.training.schedule import make_schedule
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.stack import open_engine
@@ -119,11 +119,10 @@ def run_session(
     with fail_together(peers):
         preflight(session, progress.note)
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
-        digests = session.data.fingerprint.digests
-        meta = describe_run(scheme, session.engine, digests, session.user_parts)
-        if not regime.has_gradients:
-            meta["way_out"] = "choose another output directory"
         engine = open_engine(session, progress.note)
+        store = open_store(session, run, progress.note, session.engine, engine)
+        if not regime.has_gradients:
+            store.meta["way_out"] = "choose another output directory"
         if session.has_user_metrics and not count_held_out(session.data):
             progress.note("warning: `metrics` have no effect, as no data is held out")
         elif session.has_user_metrics:
@@ -133,54 +132,37 @@ def run_session(
             engine,
             session.data,
             schedule,
-            run,
-            meta=meta,
-            progress=progress,
-            peers=peers,
-            log_to=log,
+            store,
             name=scheme.name,
-            inputs=session.inputs,
+            progress=progress,
+            log_to=log,
             work=measure_example(session, engine.devices),
         )
         if scheme.distill is not None:
-            student = _train_student(session, engine, run, meta, progress, result.steps)
+            student = _train_student(session, engine, store, progress, result.steps)
             result = replace(result, student=student)
     return result
 
 
 def _train_student(
-    session: Session,
-    engine: Backend,
-    run: RunDirectory,
-    meta: Meta,
-    progress: Progress,
-    step: int,
+    session: Session, engine: Backend, store: RunStore, progress: Progress, step: int
 ) -> TrainingResult:
     """Trains a student on the ensemble that `engine` saved at `step`."""
     scheme, peers = session.scheme, session.peers
     progress.note(f"distilling the ensemble of step {step:,} into one model")
     # The training loop does not return its state, so read it back from the checkpoint.
     abstract = abstract_state(engine.init(jax.random.key(scheme.train.seed)))
-    state = CheckpointReader(run.checkpoints, peers=peers).restore(step, abstract)
+    state = CheckpointReader(store.run.checkpoints, peers=peers).restore(step, abstract)
     with wrap_value_errors():
         student = engine.distill(session, state)
-    fingerprint = session.data.fingerprint
-    student_meta = describe_student(scheme, meta, fingerprint.digests)
-    student_scheme = student_of(scheme)
-    options = student_scheme.train
+    name, options = student_of(scheme).name, student_of(scheme).train
     # The directory is named after `step`, so training the ensemble further starts a new
     # student instead of resuming one with an outdated teacher.
-    with open_run(
-        run.student_dir(step), student_scheme.name, peers, options.steps
-    ) as student_run:
+    with open_run(store.run.student_dir(step), name, peers, options.steps) as run:
+        meta = describe_student(scheme, store.meta, store.fingerprint.digests)
+        inputs, frozen = store.fingerprint.preprocessing, student.frozen_tensors
+        store = replace(store, run=run, meta=meta, inputs=inputs, frozen_tensors=frozen)
+        schedule = make_schedule(options)
         return train(
-            student,
-            session.data,
-            make_schedule(options),
-            student_run,
-            meta=student_meta,
-            progress=progress,
-            peers=peers,
-            name=student_scheme.name,
-            inputs=fingerprint.preprocessing,
+            student, session.data, schedule, store, name=name, progress=progress
         )

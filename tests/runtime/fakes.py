@@ -9,12 +9,14 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.runtime.console.progress import ProgressLines
+from diamond.runtime.console.progress import NoProgress, ProgressLines
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import Failure
+from diamond.runtime.processes import ALONE
+from diamond.runtime.training import loop
 from diamond.runtime.training.engine import Engine, Evaluation
-from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
+from diamond.runtime.training.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 
 
@@ -75,6 +77,13 @@ class Numbers:
 
     def example_shapes(self):
         return {"x": jax.ShapeDtypeStruct((5,), np.float64)}
+
+
+def train(engine, data, schedule, run, *, meta=None, peers=ALONE, progress=None):
+    """Runs the training loop in an opened run directory, without a session."""
+    progress = progress or NoProgress()
+    store = RunStore(run, data.fingerprint, meta or {}, {}, peers, progress.note)
+    return loop.train(engine, data, schedule, store, progress=progress)
 
 
 def final_params(steps, seed=0):

@@ -65,7 +65,7 @@ class SharedDuties:
         self._job, self._program = job, program
         self._axis = program.scheme.mesh[0].name
         key = jax.random.key(program.scheme.train.seed)
-        job.checkpointer.allow_non_finite_of(program.init(key))
+        job.store.allow_non_finite_of(program.init(key))
 
     def announce(self) -> Message:
         """Asks for any rank."""
@@ -78,7 +78,7 @@ class SharedDuties:
     def restore(self, instruction: Instruction) -> State:
         """Loads the checkpoint, merging the replicas that it has."""
         shapes = self._program.abstract_state
-        state: State = self._job.store.restore_resized(
+        state: State = self._job.store.checkpoints.restore_resized(
             instruction.step, shapes, self._axis
         )
         # A checkpoint counts global batches, but a live state counts optimizer steps.

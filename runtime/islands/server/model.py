@@ -62,9 +62,11 @@ class ServerModel:
         # The server has no rule or codec state, and `save` fills in the step.
         step = np.zeros((), np.int32)
         self._state = State(step, params, opt_state, {}, {}, variables, average)
-        job.checkpointer.allow_non_finite_of(self._state)
+        job.store.allow_non_finite_of(self._state)
         if start_step > 0:
-            self._state = job.store.restore(start_step, abstract_state(self._state))
+            self._state = job.store.checkpoints.restore(
+                start_step, abstract_state(self._state)
+            )
         self.leaves = self._to_host_leaves(self._state.params)
 
     def update(self, pushes: Sequence[Push], step: int, ends_step: bool) -> None:

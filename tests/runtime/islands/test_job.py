@@ -46,22 +46,22 @@ def test_a_change_is_found_in_a_block_that_any_member_has_read(open_job, tmp_pat
     np.save(tmp_path / "x.npy", x)
     resumed = open_job()
     with pytest.raises(DataError, match=r"x\.npy has changed"):
-        resumed.checkpointer.load_checksums()
+        resumed.store.load_checksums()
         resumed.read_shard(1)
 
 
 def test_only_the_infinities_of_the_initial_state_are_saved(open_job):
     job = open_job()
-    job.checkpointer.allow_non_finite_of(make_state(np.inf))
+    job.store.allow_non_finite_of(make_state(np.inf))
     job.save(make_state(np.inf), 2, 2)
     with pytest.raises(NonFiniteError, match="`optimizer/best` after step 4"):
         job.save(make_state(np.nan), 4, 4)
-    assert list(job.store.all_steps()) == [2]
+    assert list(job.store.checkpoints.all_steps()) == [2]
 
 
 def test_a_slow_member_does_not_rotate_out_a_later_best(open_job):
     job = open_job()
-    job.checkpointer.allow_non_finite_of(make_state(0.0))
+    job.store.allow_non_finite_of(make_state(0.0))
     for step, best_step in [(4, None), (6, 4), (8, 4), (2, None)]:
         job.save(make_state(0.0), step, step, best_step)
-    assert {4, 6, 8} <= set(job.store.all_steps())
+    assert {4, 6, 8} <= set(job.store.checkpoints.all_steps())

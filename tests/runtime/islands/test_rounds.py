@@ -22,7 +22,9 @@ def test_members_end_where_the_program_over_all_devices_ends(tmp_path) -> None:
     run.assert_equal_to_mesh()
     # The mesh engine can go on from there.
     assert (
-        run.job.store.restore(STEPS, run.job.session.program.abstract_state).step
+        run.job.store.checkpoints.restore(
+            STEPS, run.job.session.program.abstract_state
+        ).step
         == STEPS
     )
     [exchange] = run.job.session.plan.exchanges
@@ -35,7 +37,7 @@ def test_a_round_in_flight_leaves_a_checkpoint_the_mean(tmp_path) -> None:
     """An exact round moves the replicas, but not their mean."""
     rule = "consistency = local(every = 4, delay = 2, progress = keep)"
     job = simulate(write_scheme(rule, mesh="mesh { site = 2 }"), tmp_path).job
-    state = job.store.restore(STEPS, job.session.program.abstract_state)
+    state = job.store.checkpoints.restore(STEPS, job.session.program.abstract_state)
     [bound] = bind_exchanges(job.session.plan)
     params, saved = jax.tree.leaves(state.params), state.rules[bound.rule_key]
     applied, _ = bound.rule.pending_means.apply_oldest(

@@ -16,12 +16,11 @@ from diamond.runtime.failures import PeerLostError, RunError
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.processes.peers import CoordinatedPeers
 from diamond.runtime.system import background
-from diamond.runtime.training import checkpointer
+from diamond.runtime.training import run_store
 from diamond.runtime.training.engine import Evaluation
-from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
-from tests.runtime.fakes import Drift, Numbers, final_params
+from tests.runtime.fakes import Drift, Numbers, final_params, train
 from tests.runtime.processes.stores import Texts, in_threads
 
 
@@ -48,7 +47,7 @@ class Disk:
             return write
 
         monkeypatch.setattr(manifest, "record_files", record_slowly)
-        monkeypatch.setattr(checkpointer, "run_in_background", start)
+        monkeypatch.setattr(run_store, "run_in_background", start)
 
     def finish(self):
         self._gate.set()

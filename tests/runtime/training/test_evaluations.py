@@ -11,10 +11,9 @@ from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.training.engine import Evaluation
 from diamond.runtime.training.evaluations import find_best_step, should_stop_early
-from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
-from tests.runtime.fakes import Drift, Numbers
+from tests.runtime.fakes import Drift, Numbers, train
 
 ERRORS = {5: 0.9, 10: 0.4, 15: 0.6, 20: float("nan"), 25: 0.5, 30: 0.45, 35: 0.3, 40: 1}
 

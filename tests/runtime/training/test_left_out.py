@@ -10,10 +10,9 @@ from diamond.dsl.vocabulary import Best
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunError
 from diamond.runtime.training.engine import Evaluation
-from diamond.runtime.training.loop import train
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import TrainingSchedule
-from tests.runtime.fakes import Drift, Numbers
+from tests.runtime.fakes import Drift, Numbers, train
 
 BAD = 13
 

@@ -151,7 +151,7 @@ def test_the_direction_of_an_own_metric_is_named(start):
 @pytest.mark.parametrize("start", [on_mesh, on_actors], indirect=True)
 def test_held_out_examples_that_the_loss_cannot_take_are_refused(start):
     start(arrays(), "loss = pairing")
-    with pytest.raises(InvalidSchemeError, match="fails on the last . held-out"):
+    with pytest.raises(InvalidSchemeError, match="fails on the last 3 held-out"):
         start(arrays("odd"), "loss = pairing")
 
 

@@ -1,7 +1,7 @@
-"""Saves the states of a run, whichever engine trains them.
+"""Recovers and saves the states of a run, on a mesh, under actors or at a site.
 
 `CheckpointStore` handles the files. This module adds the policy: a checkpoint must be
-finite, and the checksums and the preprocessing of its data are saved with it.
+finite and of this run, and the checksums and preprocessing of its data go with it.
 
 Training waits only for the copy to the host. A thread then writes that copy, and the
 next save waits for it, so at most one copy exists. Processes see a write end at
@@ -10,89 +10,114 @@ different steps, so apart from a request to stop, nothing may depend on when it 
 
 import contextlib
 import threading
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from diamond.compiler.plan import TensorSpec
+from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.runtime.checkpoints import CheckpointStore, identity
 from diamond.runtime.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.data.dataset import Fingerprint
 from diamond.runtime.failures import Failure, PeerLostError
 from diamond.runtime.processes.finite_check import FiniteCheck
 from diamond.runtime.processes.peer_failure import as_peer_failure
-from diamond.runtime.processes.peers import Peers, fail_together
+from diamond.runtime.processes.peers import ALONE, Peers, fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.background import run_in_background
+from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
+if TYPE_CHECKING:  # The loop needs no models.
+    from diamond.runtime.training.session import Session
 
-class Checkpointer:
-    """Saves the checkpoints of one run. Call `recover` and `allow_non_finite_of` first.
+# For the commands that have no flag to accept a change.
+WAY_OUT = "choose another directory with --out"
 
-    Args:
+
+@dataclass(eq=False)
+class RunStore:
+    """The checkpoints of one run. Call `allow_non_finite_of` before saving.
+
+    Attributes:
         run: The locked run directory.
-        fingerprint: Has the block checksums of the dataset.
+        fingerprint: Has the digests and block checksums of the dataset.
+        meta: Result of `describe_run`, stored in checkpoints and checked on resume.
         inputs: The preprocessing of the data, which `predict` needs with a checkpoint.
         peers: The process group. All ranks must save and restore together.
         warn: Receives warnings for the user.
         frozen_tensors: Parameters that no step changes, and that are stored once.
         may_diverge: Whether any value may be non-finite, as in a population, whose
             best member is what has to be finite.
-
-    Attributes:
-        store: The underlying checkpoint files. Call `wait` before reading them.
+        checkpoints: The underlying files. Call `wait` before reading them.
         latest_step: Step of the newest checkpoint, or None if there is none. It is on
             disk once `wait` has returned.
         saved_steps: Steps found by `recover`.
     """
 
-    def __init__(
-        self,
-        run: RunDirectory,
-        fingerprint: Fingerprint,
-        inputs: Mapping[str, Any],
-        peers: Peers,
-        warn: Callable[[str], None],
-        frozen_tensors: Sequence[TensorSpec] = (),
-        may_diverge: bool = False,
-    ) -> None:
-        self._may_diverge = may_diverge
-        self._run = run
-        self._unsaved_inputs: Mapping[str, Any] | None = inputs
-        self._peers = peers
+    run: RunDirectory
+    fingerprint: Fingerprint
+    meta: identity.Meta = field(default_factory=dict)
+    inputs: Mapping[str, Any] = field(default_factory=dict)
+    peers: Peers = ALONE
+    warn: Callable[[str], None] = warnings.warn
+    frozen_tensors: Sequence[TensorSpec] = ()
+    may_diverge: bool = False
+
+    def __post_init__(self) -> None:
         # The write exchanges messages while the training loop exchanges its own.
-        self._write_peers = peers.open_channel()
+        self._write_peers = self.peers.open_channel()
         self._write: Future[None] | None = None
-        self._cancelled = threading.Event()
-        self._warn = warn
-        self._checksums = ChecksumStore(run.blocks, peers.rank, fingerprint.files)
-        self.store = CheckpointStore(
-            run.checkpoints,
-            warn=warn,
+        self._cancelled, self._has_saved_inputs = threading.Event(), False
+        files = self.fingerprint.files
+        self._checksums = ChecksumStore(self.run.blocks, self.peers.rank, files)
+        self.checkpoints = CheckpointStore(
+            self.run.checkpoints,
+            warn=self.warn,
             peers=self._write_peers,
-            frozen_tensors=frozen_tensors,
+            frozen_tensors=self.frozen_tensors,
         )
         self.latest_step: int | None = None
         self.saved_steps: set[int] = set()
 
-    def recover(self, init: Callable[[], Any] | None = None) -> int | None:
-        """Cleans up after a crash, and returns the newest intact step, if any."""
-        self.latest_step = self.store.recover(init)
-        self.saved_steps = set(self._peers.run_on_first(self.store.all_steps))
-        return self.latest_step
+    def recover(
+        self, init: Callable[[], Any] | None = None, **accepted: bool
+    ) -> tuple[identity.Meta, list[str]]:
+        """Cleans up after a crash, and returns `compare` of the newest intact step."""
+        self.latest_step = self.checkpoints.recover(init)
+        self.saved_steps = set(self.peers.run_on_first(self.checkpoints.all_steps))
+        comparison = self.compare(self.latest_step, **accepted)
+        self.load_checksums()
+        return comparison
+
+    def compare(
+        self, step: int | None, **accepted: bool
+    ) -> tuple[identity.Meta, list[str]]:
+        """Returns the metadata of a step, if any, and the settings that have changed.
+
+        Raises:
+            SetupError: For a change that is not `accepted`: see `check_identity`.
+        """
+        if step is None:
+            return {}, []
+        saved = self.checkpoints.metadata(step)
+        saved = identity.migrate_digests(saved, self.fingerprint)
+        current = self.meta if accepted else self.meta | {"way_out": WAY_OUT}
+        return saved, identity.check_identity(saved, current, **accepted)
 
     def load_checksums(self) -> None:
         """Has the data verify its reads against those behind earlier checkpoints."""
-        with fail_together(self._peers):
+        with fail_together(self.peers):
             self._checksums.load()
 
     def allow_non_finite_of(self, initial_state: Any) -> None:
         """Accepts NaNs and infinities in the arrays that have them from the start."""
         self._finite_check = FiniteCheck(initial_state)
 
-    def save(self, state: Any, meta: identity.Meta) -> None:
-        """Starts to save `state`, which must be beyond the latest checkpoint.
+    def save(self, state: Any, **fields: Any) -> None:
+        """Starts to save a state beyond the latest, with `meta` and more `fields`.
 
         Call it inside `finish_writes`. The state may be donated afterwards.
 
@@ -104,9 +129,10 @@ class Checkpointer:
         step = int(state.step)
         self.check_finite(state)
         # Checksums go first, so that they cover the data behind every checkpoint.
-        with fail_together(self._peers):
+        with fail_together(self.peers):
             self._checksums.write()
-        finish_save = self.store.start_save(step, state, meta, self._cancelled)
+        meta = self.meta | fields
+        finish_save = self.checkpoints.start_save(step, state, meta, self._cancelled)
 
         def finish() -> None:
             finish_save()
@@ -145,7 +171,7 @@ class Checkpointer:
                 try:
                     self.wait()
                 except Failure as failure:
-                    self._warn(f"warning: {failure}")
+                    self.warn(f"warning: {failure}")
             raise
         finally:
             # The directory is about to be unlocked, and may then belong to a new run.
@@ -153,9 +179,9 @@ class Checkpointer:
 
     def write_inputs(self) -> None:
         """Saves the preprocessing, once. It must be that of the latest checkpoint."""
-        if self._unsaved_inputs is not None:
-            inputs, self._unsaved_inputs = self._unsaved_inputs, None
-            self._write_peers.run_on_first(lambda: self._run.write_inputs(inputs))
+        if not self._has_saved_inputs:
+            self._has_saved_inputs = True
+            self._write_peers.run_on_first(lambda: self.run.write_inputs(self.inputs))
 
     def check_finite(self, state: Any) -> None:
         """Raises `NonFiniteError` if the state has a NaN or infinity on any rank."""
@@ -165,9 +191,9 @@ class Checkpointer:
 
     def find_non_finite(self, state: Any) -> str | None:
         """Returns the name of an array that is non-finite on any rank, or None."""
-        if self._may_diverge:
+        if self.may_diverge:
             return None
-        names = self._peers.all_gather(self._finite_check.find_non_finite(state))
+        names = self.peers.all_gather(self._finite_check.find_non_finite(state))
         return next((name.removeprefix("params/") for name in names if name), None)
 
     def describe_latest(self) -> str:
@@ -176,3 +202,25 @@ class Checkpointer:
         if self.latest_step is None:
             return "nothing was saved yet"
         return f"the checkpoint of step {self.latest_step} is kept"
+
+
+def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
+    """Returns `describe_run` for states in the layout of the engine of that name."""
+    digests = session.data.fingerprint.digests
+    return identity.describe_run(session.scheme, layout, digests, session.user_parts)
+
+
+def open_store(
+    session: "Session",
+    run: RunDirectory,
+    warn: Callable[[str], None],
+    layout: str = "mesh",
+    engine: Engine | None = None,
+) -> RunStore:
+    """Returns a session's store. Without an `engine`, its states are the plan's."""
+    meta, fingerprint = describe_session(session, layout), session.data.fingerprint
+    frozen = engine.frozen_tensors if engine else find_frozen_tensors(session.plan)
+    may_diverge = engine is not None and engine.may_diverge
+    return RunStore(
+        run, fingerprint, meta, session.inputs, session.peers, warn, frozen, may_diverge
+    )
