@@ -14,6 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.compiler.parallelism.ensemble import average_predictions
+from diamond.compiler.parallelism.rows import RowError
+from diamond.compiler.step.lookups import find_host, make_row_finder, select_tables
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.regime import find_regime
@@ -24,6 +26,7 @@ from diamond.runtime.failures import (
     DataError,
     Failure,
     InvalidSchemeError,
+    as_data_error,
     format_reason,
     wrap_value_errors,
 )
@@ -85,7 +88,7 @@ def predict_examples(
         * `files`: the path of each input image.
 
     Raises:
-        DataError: If the examples are unreadable.
+        DataError: If the examples are unreadable, or look up a row beyond a table.
         InvalidSchemeError: If the examples do not fit the model.
     """
     run = read_run(run_dir, allows_ensemble=True)
@@ -161,20 +164,25 @@ def _compute_outputs(
             build_model(run._replace(tensors=tensors), input_shape, model)
             for tensors in (run.tensors, *run.other_members)
         ]
-        merge = built[0][0].merge
+        module, params = built[0]
+
+        def apply_member(params: Any, inputs: Any) -> Any:
+            return examples.apply(module.merge(params), inputs)
 
         @jax.jit
         def apply(members: list[Any], inputs: Any) -> Any:
-            outputs = [examples.apply(merge(params), inputs) for params in members]
+            outputs = [apply_member(params, inputs) for params in members]
             if len(outputs) == 1:
                 return outputs[0]
             stacked = jax.tree.map(lambda *x: jnp.stack(x), *outputs)
             return average_predictions(stacked, are_logits)
 
+        by_rows = [strategy for _, strategy in iter_strategies(run.scheme, Rows)]
+        tables = select_tables(module.tables, by_rows[0]) if by_rows else []
+        find_rows = make_row_finder(apply_member, params, tables)
         # Transfer the parameters once instead of with every batch.
         # Tables that went by rows need not fit on one accelerator.
-        has_rows = any(iter_strategies(run.scheme, Rows))
-        device = jax.local_devices(backend="cpu")[0] if has_rows else None
+        device = find_host() if tables else None
         members = jax.device_put([params for _, params in built], device)
         # Trace first, to report a shape mismatch before compiling anything.
         shapes = jax.eval_shape(apply, members, first)
@@ -190,9 +198,12 @@ def _compute_outputs(
     if not getattr(shapes, "shape", ()):
         with wrap_value_errors():
             check_output_rows(shapes, min(2, examples.num_examples))
-    batches = [
-        jax.device_get(apply(members, x)) for x in examples.iter_batches(BATCH_SIZE)
-    ]
+    batches = []
+    for inputs in examples.iter_batches(BATCH_SIZE):
+        if tables:  # For a row that does not exist, the model would return NaN.
+            with as_data_error("the examples do not fit the model", (RowError,)):
+                find_rows(inputs)
+        batches.append(jax.device_get(apply(members, inputs)))
     return jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
 
 
