@@ -7,6 +7,7 @@ functions that need them, so a change in one cannot break unrelated features.
 """
 
 import contextlib
+import ctypes
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, cast
@@ -22,6 +23,8 @@ from diamond.compiler.device_grid import arrange_devices
 # JAX 0.12 merges `ClosedJaxpr` into `Jaxpr` and is phasing out the old name.
 JAXPR_TYPES: tuple[type, ...] = (core.Jaxpr, getattr(core, "ClosedJaxpr", core.Jaxpr))
 LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": True}
+# Values in a step's arguments from which memory matters more than a few page faults.
+_LARGE_STATE = 2**24
 
 
 def make_mesh(
@@ -69,6 +72,14 @@ def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
         for candidate in candidates:
             if isinstance(candidate, JAXPR_TYPES):
                 yield unwrap_jaxpr(candidate)
+
+
+def iter_equations(jaxpr: core.Jaxpr) -> Iterator[core.JaxprEqn]:
+    """Yields each equation, followed by those of its sub-jaxprs."""
+    for equation in jaxpr.eqns:
+        yield equation
+        for inner in iter_inner_jaxprs(equation):
+            yield from iter_equations(inner)
 
 
 def unwrap_jaxpr(jaxpr: Any) -> core.Jaxpr:
@@ -162,6 +173,19 @@ def get_compiler_options(mesh: Mesh | AbstractMesh | None = None) -> dict[str, A
         return LATENCY_HIDING
     # Choosing kernels by their speed needs the device.
     return LATENCY_HIDING | {"xla_gpu_autotune_level": 0}
+
+
+def compile_traced(
+    traced: jax.stages.Traced, mesh: Mesh | AbstractMesh
+) -> jax.stages.Compiled:
+    """Lowers and compiles a traced step with Diamond's compiler options."""
+    lowered: jax.stages.Lowered = traced.lower()
+    compiled = lowered.compile(compiler_options=get_compiler_options(mesh))
+    is_large = sum(x.size for x in jax.tree.leaves(traced.in_avals)) > _LARGE_STATE
+    # Return the compiler's scraps to the system: no large array fits between them.
+    if is_large and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)  # Only glibc has it.
+    return compiled
 
 
 def is_traced_for_cpu() -> bool:

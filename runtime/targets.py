@@ -9,15 +9,12 @@ import math
 import os
 import re
 from collections.abc import Iterable
-from typing import Any
 
 import jax
 from jax.experimental import topologies
 
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
-from diamond.compiler.program.certify import count_temporary_bytes
-from diamond.compiler.program.offloaded import OffloadedExecutables
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import format_bytes
@@ -158,11 +155,8 @@ def count_compiled_bytes(program: Program) -> int:
         SetupError: If the compiler refuses a step for its size, as that for TPUs does.
     """
     try:
-        sizes: list[Any] = [
-            part.memory_analysis()
-            for due in list_step_variants(program.plan)
-            for part in program.executables.compile_step_parts(due)
-        ]
+        variants = list_step_variants(program.plan)
+        return max(map(program.executables.count_compiled_bytes, variants))
     except Exception as error:
         name, size = program.scheme.accelerator, program.mesh.size
         if is_out_of_memory(error):
@@ -176,14 +170,6 @@ def count_compiled_bytes(program: Program) -> int:
                 "chips of a larger slice: make the size of each axis a power of two"
             ) from error
         raise
-    platform = program.mesh.devices.flat[0].platform
-    if isinstance(executables := program.executables, OffloadedExecutables):
-        variants = list_step_variants(program.plan)
-        return max(executables.count_compiled_bytes(due) for due in variants)
-    return max(
-        int(m.argument_size_in_bytes) + count_temporary_bytes(m, platform)
-        for m in sizes
-    )
 
 
 def describe_fit(name: str, num_bytes: int, method: str) -> str:

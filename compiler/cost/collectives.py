@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from diamond.compiler.cost.compute import find_slowdown
-from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.transports import FRAME_RATIO, estimate_mean_seconds
 
@@ -41,7 +41,7 @@ def estimate_host_time(
     engine: Engine,
 ) -> HostTime:
     """Returns the mean for `(message, sends a step)` over an axis, if gloo has them."""
-    has_coordinator = engine == "actors" and axis == plan.axes[0]
+    has_coordinator = ENGINES[engine].has_coordinator and axis == plan.axes[0]
     if machine.transport != "gloo" or has_coordinator or not axis.bandwidth:
         return HostTime(0.0, 0.0)
     start = machine.step_seconds * find_slowdown(plan, machine)
@@ -65,7 +65,7 @@ def estimate_link_seconds(
 
     It is 0 if the axis declares no link.
     """
-    if engine == "mesh" or axis != plan.axes[0]:
+    if not ENGINES[engine].has_coordinator or axis != plan.axes[0]:
         return estimate_mean_seconds(axis, rates, machine.transport)
     if not axis.bandwidth or axis.size == 1:
         return 0.0

@@ -13,7 +13,7 @@ restart dumps, Future Generation Computer Systems, 2006.
 
 import math
 
-from diamond.compiler.cost.machine import Engine
+from diamond.compiler.cost.machine import ENGINES, Engine
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Coded, Scheme, list_phases, members
 
@@ -35,7 +35,7 @@ def estimate_goodput(
         >>> estimate_goodput(scheme, 0.0), estimate_goodput(scheme, 0.0, "actors")
         (0.5, None)
     """
-    if engine == "actors" and not can_run_as_actors(scheme):
+    if ENGINES[engine].has_coordinator and not can_run_as_actors(scheme):
         return None
     return compute_goodput(scheme, step_seconds, engine)
 
@@ -57,7 +57,7 @@ def can_run_as_actors(scheme: Scheme) -> bool:
 def count_steps_at_risk(scheme: Scheme, engine: Engine) -> int:
     """Returns the steps between two states that survive a failure."""
     train = scheme.train
-    if engine == "mesh":
+    if ENGINES[engine].fails_whole:
         return min(train.checkpoint or train.steps, train.steps)
     # If the exchange period changes over time, use the longest, which favors the mesh.
     phases = list_phases(members.find_outer_replicas(scheme).consistency)
@@ -71,7 +71,7 @@ def compute_goodput(scheme: Scheme, step_seconds: float, engine: Engine) -> floa
     if failures is None:
         return 1.0
     interval = count_steps_at_risk(scheme, engine) * step_seconds
-    if engine == "mesh":
+    if ENGINES[engine].fails_whole:
         num_hosts = scheme.mesh[0].size if scheme.mesh else 1
         return _find_share(num_hosts / failures.every, interval, failures.absence)
     # A restarted member waits for the next exchange, half a period on average.

@@ -1,13 +1,33 @@
 """The speeds of a device, and those of the accelerators that a scheme can name."""
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from diamond.compiler.plan.transports import Transport
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import ACCELERATORS, find_peak_flops
 
 Engine = Literal["mesh", "actors"]
+
+
+class EngineTraits(NamedTuple):
+    """What the time of a run depends on, of the way in which an engine runs it.
+
+    Attributes:
+        has_coordinator: Whether a coordinator carries the outermost axis's messages.
+        needs_twins: Whether only twin devices can exchange beside the steps.
+        fails_whole: Whether the failure of one host stops all, and rolls them back.
+    """
+
+    has_coordinator: bool
+    needs_twins: bool
+    fails_whole: bool
+
+
+ENGINES = {
+    "mesh": EngineTraits(has_coordinator=False, needs_twins=True, fails_whole=True),
+    "actors": EngineTraits(has_coordinator=True, needs_twins=False, fails_whole=False),
+}
 
 # The shares of a data sheet's peaks that are assumed. Neither has been measured.
 PRODUCT_EFFICIENCY, MEMORY_EFFICIENCY = 0.65, 0.8

@@ -8,7 +8,7 @@ the link's, and the loop from sending a mean over applying it to sending the nex
 import math
 
 from diamond.compiler.cost.compute import find_slowdown
-from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.plan import Exchange, Plan
 from diamond.dsl.vocabulary import Local, Pipelined
 
@@ -27,7 +27,7 @@ def is_overlapped(
         return False
     if exchange.route == "server":
         return False
-    if engine == "actors":
+    if not ENGINES[engine].needs_twins:
         return agreement.axis == plan.axes[0].name
     pipelined = {
         a.axis for a in plan.agreements if isinstance(a.consistency, Pipelined)

@@ -11,7 +11,7 @@ from diamond.compiler.cost.compute import (
     estimate_compute_seconds,
     estimate_update_seconds,
 )
-from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.cost.overlap import (
     estimate_twin_seconds,
     estimate_wait_seconds,
@@ -70,7 +70,7 @@ def estimate_step_time(
         round_coding = estimate_coding_seconds(plan, exchange, machine)
         is_hidden = is_overlapped(plan, exchange, machine, engine)
         # A run in one process has no twins, and nothing to hide.
-        if is_hidden and engine == "mesh" and plan.axis(name).bandwidth:
+        if is_hidden and ENGINES[engine].needs_twins and plan.axis(name).bandwidth:
             twins = estimate_twin_seconds(plan, exchange, machine)
             coding[name] += rounds_per_step * twins
         coding[name] += rounds_per_step * round_coding

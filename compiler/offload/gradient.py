@@ -20,7 +20,13 @@ from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.parallelism.zero_gather import are_blocks_alike
 from diamond.compiler.step.replica_gradient import ShardedModel
-from diamond.compiler.step.task import Batch, Metrics, Params, collect_metrics
+from diamond.compiler.step.task import (
+    Batch,
+    Metrics,
+    Params,
+    collect_metrics,
+    make_zeros,
+)
 from diamond.compiler.step.weighted_loss import add_weight_factor
 
 Tree = Any
@@ -52,7 +58,7 @@ class Sections:
         return self._call(layers, batch, lambda block, _: x)[1]
 
     def _call(self, layers: Params, batch: Batch, blocks: Any) -> tuple[jax.Array, Any]:
-        params = _make_zeros(self._shapes) | layers
+        params = make_zeros(self._shapes) | layers
         params[BLOCKS] = dict.fromkeys(self._names, params[BLOCKS])
         features: list[jax.Array] = []
 
@@ -143,7 +149,7 @@ def differentiate_by_blocks(
             y, vjp = jax.vjp(lambda full, x: section(full, x, batch), full, x)
             metrics = y if dy is None else None
             if dy is None:
-                dy = _make_zeros(y) | {"loss": jnp.full_like(y["loss"], scale)}
+                dy = make_zeros(y) | {"loss": jnp.full_like(y["loss"], scale)}
             gradients, dx = vjp(dy)
             return (metrics, gradients), dx
 
@@ -198,9 +204,5 @@ def _map_microbatches(function: Any, count: int, *rows: Tree) -> tuple[Tree, Tre
         term, outputs = function(*part)
         return jax.tree.map(jnp.add, total, term), outputs
 
-    total, outputs = jax.lax.scan(add, _make_zeros(shapes), parts)
+    total, outputs = jax.lax.scan(add, make_zeros(shapes), parts)
     return total, jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), outputs)
-
-
-def _make_zeros(tree: Tree) -> Any:
-    return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), tree)

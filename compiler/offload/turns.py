@@ -20,7 +20,7 @@ import numpy as np
 from jax.extend import core
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from diamond.compiler.compat import dce_jaxpr, get_compiler_options, inline_marked_calls
+from diamond.compiler.compat import compile_traced, dce_jaxpr, inline_marked_calls
 from diamond.compiler.step.state import add_dims, drop_dims
 
 Tree = Any
@@ -176,8 +176,7 @@ class Turns:
     def compile(self, turn: Turn) -> jax.stages.Compiled:
         """Returns the executable of a turn, compiling it on first use."""
         if turn.key not in self._executables:
-            options = get_compiler_options(self._mesh)
-            self._executables[turn.key] = self.trace(turn).lower().compile(options)
+            self._executables[turn.key] = compile_traced(self.trace(turn), self._mesh)
         return self._executables[turn.key]
 
     def __call__(self, *arguments: Tree) -> Tree:

@@ -54,10 +54,7 @@ def find_ensemble_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
         >>> find_ensemble_axis([host, MeshAxis("chip", 2)]).name
         'host'
     """
-    for axis in axes:
-        if isinstance(axis.strategy, vocabulary.Ensemble):
-            return axis
-    return None
+    return next((a for a in axes if isinstance(a.strategy, vocabulary.Ensemble)), None)
 
 
 def find_member_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:

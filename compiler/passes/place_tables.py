@@ -1,6 +1,7 @@
 """Deals out the rows of a model's tables, and sizes the messages that carry them."""
 
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 
 import jax
@@ -62,3 +63,19 @@ def place_tables(plan: Plan, task: Task, batch_shard: BatchShapes) -> Plan:
         if axis.size > 1:
             tensors[leaf] = replace(tensors[leaf], cuts=((axis.name,), ()))
     return replace(plan, tensors=tuple(tensors), tables=tuple(tables))
+
+
+def write_tables(plan: Plan) -> Iterator[str]:
+    """Yields what a step does with the rows of each table."""
+    if (axis := find_rows_axis(plan.axes)) is None:
+        return
+    for table in plan.tables:
+        yield (f"of the {table.rows:,} rows of {table.path}, x has those of the batch:")
+        yield (
+            f"  {table.lookups:,} look-ups on a device, of at most {table.capacity:,} "
+            "distinct rows from each owner"
+        )
+    if axis.size > 1:
+        yield f"g <- mean over {axis.name} of g, a row's at its owner"
+    if plan.optimizer is not None and plan.optimizer.name == "adam":
+        yield "Adam is lazy: other rows keep their values and their moments"

@@ -9,7 +9,7 @@ A device *owns* the parameter shard that it updates, but may *store* more betwee
 For example, ZeRO stage 1 stores full parameters and owns only a slice.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -38,7 +38,7 @@ from diamond.compiler.plan.periods import follow_rate
 from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import get_variables_init
-from diamond.compiler.step.task import BatchShapes, Task
+from diamond.compiler.step.task import BatchShapes, Task, trace_init
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.finding import Finding, format_near_multiples, raise_findings
 from diamond.dsl.legality.parallelism.dims import (
@@ -188,7 +188,7 @@ def _trace_shapes(
 
     `batch_shard` is already split by examples, but not yet by tokens or columns.
     """
-    params = _trace_init(task.init)
+    params = trace_init(task.init)
     tensors = _flatten_to_specs(params, task.dims)
     is_stacked = task.pipeline_parts is not None
     if (paths := task.exchanged) is not None:
@@ -215,7 +215,7 @@ def _trace_shapes(
             task.user_optimizer, params, owned_shapes, strategy, is_stacked=is_stacked
         )
     optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
-    variables = _trace_init(get_variables_init(task))
+    variables = trace_init(get_variables_init(task))
     stored_shapes = _replace_shapes(params, list_stored_tensors(plan))
     has_user_optimizer = task.user_optimizer is not None and not task.is_optimizer_named
     return replace(
@@ -276,13 +276,7 @@ def _replace_shapes(params: Any, tensors: Sequence[TensorSpec]) -> Any:
 
 def list_tensors(task: Task) -> tuple[TensorSpec, ...]:
     """Returns unsharded specs of the model's parameters, in pytree leaf order."""
-    return _flatten_to_specs(_trace_init(task.init), task.dims)
-
-
-def _trace_init(init: Callable[[jax.Array], Any]) -> Any:
-    """Returns the shapes of `init(key)` without allocating any array."""
-    key = jax.eval_shape(lambda: jax.random.key(0))
-    return jax.eval_shape(init, key)
+    return _flatten_to_specs(trace_init(task.init), task.dims)
 
 
 def _flatten_to_specs(tree: Any, dims: Any = None) -> tuple[TensorSpec, ...]:

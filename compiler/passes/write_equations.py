@@ -14,9 +14,9 @@ from dataclasses import replace
 
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.parallelism.pipeline import count_microbatches
-from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
+from diamond.compiler.passes.place_tables import write_tables
 from diamond.compiler.plan import Exchange, Plan, Subject, find_strategy_axis
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.dsl import vocabulary
@@ -31,7 +31,7 @@ def write_equations(plan: Plan) -> Plan:
 def _write_step(plan: Plan) -> Iterator[str]:
     exchanges = bind_exchanges(plan, MessageRecorder().wire)
     yield from _write_gradient(plan)
-    yield from _write_tables(plan)
+    yield from write_tables(plan)
 
     # The gradient is reduced first within a replica, then between replicas.
     reduce_scatter = make_compressed_reduce_scatter(plan.axes, plan.tensors)
@@ -108,22 +108,6 @@ def _write_gradient(plan: Plan) -> Iterator[str]:
         yield f"an expert takes {capacity} of them, T at most"
         if axis.size > 1:
             yield f"g <- mean over {axis.name} of g"
-
-
-def _write_tables(plan: Plan) -> Iterator[str]:
-    """Yields what a step does with the rows of each table."""
-    if (axis := find_rows_axis(plan.axes)) is None:
-        return
-    for table in plan.tables:
-        yield (f"of the {table.rows:,} rows of {table.path}, x has those of the batch:")
-        yield (
-            f"  {table.lookups:,} look-ups on a device, of at most {table.capacity:,} "
-            "distinct rows from each owner"
-        )
-    if axis.size > 1:
-        yield f"g <- mean over {axis.name} of g, a row's at its owner"
-    if plan.optimizer is not None and plan.optimizer.name == "adam":
-        yield "Adam is lazy: other rows keep their values and their moments"
 
 
 def _write_exchanges(

@@ -57,11 +57,8 @@ class MeshAxis:
     def splits_batch(self) -> bool:
         """Whether the members along the axis get different examples."""
         # ZeRO, experts and rows shard the model but still split the batch.
-        is_data_parallel = isinstance(
-            self.strategy, vocabulary.Zero | vocabulary.Expert | vocabulary.Rows
-        )
-        is_population = isinstance(self.strategy, vocabulary.Population)
-        return (self.holds_replicas and not is_population) or is_data_parallel
+        data_parallel = vocabulary.Zero | vocabulary.Expert | vocabulary.Rows
+        return isinstance(self.strategy, data_parallel | vocabulary.Ensemble | None)
 
     @property
     def splits_tokens(self) -> bool:

@@ -150,6 +150,11 @@ class Plan:
         return tuple(axis.name for axis in self.axes if not axis.holds_replicas)
 
     @property
+    def mesh_shape(self) -> dict[str, int]:
+        """Like `axis_sizes`, with a placeholder axis for a scheme without a mesh."""
+        return dict(self.axis_sizes) or {"device": 1}
+
+    @property
     def replica_axes(self) -> tuple[str, ...]:
         """Names of the axes with one complete model per index, outermost first."""
         return tuple(axis.name for axis in self.axes if axis.holds_replicas)

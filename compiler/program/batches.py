@@ -177,8 +177,10 @@ def put_global_array(
         global_array: jax.Array = jax.device_put(array, sharding)
         return global_array
     host_array = np.asarray(array)
+    if host_array.shape == shape:
+        return jax.make_array_from_callback(shape, sharding, host_array.__getitem__)
     # The callback receives global indices, which must be shifted for local rows.
-    offset = 0 if host_array.shape == shape else find_local_rows(shape, sharding).start
+    offset = find_local_rows(shape, sharding).start
 
     def read_shard(index: tuple[slice, ...] | None) -> np.ndarray[Any, Any]:
         assert index is not None

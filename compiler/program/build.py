@@ -14,20 +14,13 @@ from jax.sharding import Mesh
 from diamond.compiler.compat import make_mesh, use_fp32_products
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.executables import Executables
-from diamond.compiler.program.offloaded import OffloadedExecutables, StreamedExecutables
 from diamond.compiler.program.overlap_plan import can_overlap, split_devices
 from diamond.compiler.program.overlapped import OverlappedExecutables
+from diamond.compiler.program.placements import choose_executables
 from diamond.compiler.program.program import Program
-from diamond.compiler.program.row_executables import choose_executables
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.roles import has_private_files
-
-_OFFLOADING: dict[str, type[Executables]] = {
-    "optimizer": OffloadedExecutables,
-    "parameters": StreamedExecutables,
-}
 
 
 def build_program(
@@ -79,8 +72,7 @@ def build_program(
         )
     if not overlap:
         mesh = _make_plan_mesh(scheme, plan, available)
-        kind = _OFFLOADING.get(plan.offload) or choose_executables(plan)
-        executables = kind(plan, task, mesh, batch_shapes)
+        executables = choose_executables(plan)(plan, task, mesh, batch_shapes)
     else:
         compute_devices, twin_devices = split_devices(available[:num_required])
         mesh = _make_plan_mesh(scheme, plan, compute_devices)
@@ -90,11 +82,9 @@ def build_program(
 
 
 def _make_plan_mesh(scheme: Scheme, plan: Plan, devices: list[jax.Device]) -> Mesh:
-    # A scheme without a mesh runs on one device, under a placeholder axis.
-    sizes = {axis.name: axis.size for axis in plan.axes} or {"device": 1}
     return make_mesh(
-        tuple(sizes.values()),
-        tuple(sizes),
+        tuple(plan.mesh_shape.values()),
+        tuple(plan.mesh_shape),
         devices[: plan.num_devices],
         # A process opens the files of a site by its rank, and must hold that site.
         by_process=has_private_files(scheme),

@@ -7,7 +7,11 @@ from typing import Any
 
 from jax.extend import core
 
-from diamond.compiler.compat import count_scan_operands, iter_inner_jaxprs
+from diamond.compiler.compat import (
+    count_scan_operands,
+    iter_equations,
+    iter_inner_jaxprs,
+)
 from diamond.compiler.plan import Work
 from diamond.compiler.plan.scopes import parse_branch_fractions
 from diamond.compiler.program.dataflow import ALIASING
@@ -72,11 +76,8 @@ def _count_bodies(
 
 
 def _is_pipeline_branch(jaxpr: core.Jaxpr) -> bool:
-    return any(
-        parse_branch_fractions(str(equation.source_info.name_stack))
-        or any(map(_is_pipeline_branch, iter_inner_jaxprs(equation)))
-        for equation in jaxpr.eqns
-    )
+    scopes = (str(each.source_info.name_stack) for each in iter_equations(jaxpr))
+    return any(map(parse_branch_fractions, scopes))
 
 
 def _count_operation(equation: core.JaxprEqn) -> Counter[str]:

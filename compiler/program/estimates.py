@@ -8,7 +8,7 @@ roughly doubles planning time. Both work on shapes and need no device mesh.
 
 import math
 from dataclasses import astuple, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 from jax.extend import core
@@ -21,36 +21,17 @@ from diamond.compiler.compat import (
     run_jaxpr,
     unwrap_jaxpr,
 )
-from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
-from diamond.compiler.offload.step import OffloadedLowering
-from diamond.compiler.offload.turns import Turns
-from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.plan import (
-    IN_HOST_MEMORY,
-    ON_HOST,
-    TEMPORARIES,
-    MemoryItem,
     Plan,
     Work,
 )
 from diamond.compiler.plan.plan import DueExchanges, list_step_variants
+from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.count_work import count_work
-from diamond.compiler.program.liveness import (
-    count_device_bytes,
-    count_host_bytes,
-    estimate_peak_bytes,
-)
+from diamond.compiler.program.placements import choose_executables
 from diamond.compiler.step.context import make_context
-from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.task import BatchShapes, Task
-
-
-class _Step(NamedTuple):
-    """A step as one program, and the number of leaves of its state."""
-
-    jaxpr: core.Jaxpr
-    num_leaves: int
 
 
 @pause_collector()
@@ -119,28 +100,11 @@ def _add_work(plan: Plan, jaxpr: core.Jaxpr, is_on_cpu: bool) -> Plan:
 
 def _trace_step(
     plan: Plan, task: Task, batch_shapes: BatchShapes, due: DueExchanges
-) -> _Step | Turns:
+) -> AbstractStep:
     """Returns a step without dead code."""
-    # A plan without a mesh runs on one device, under a placeholder axis.
-    sizes = {a.name: a.size for a in plan.axes} if plan.axes else {"device": 1}
-    context = make_context(plan, task, make_abstract_mesh(sizes))
+    context = make_context(plan, task, make_abstract_mesh(plan.mesh_shape))
     batch = dict(repeat_shapes(plan.axes, batch_shapes))
-    if plan.offload != "none":
-        return OffloadedLowering(context).make_step_turns(due, batch)
-    lowering = Lowering(context)
-    state = lowering.abstract_state()
-    if plan.tables:  # The step gets only the rows that it touches.
-        leaves, treedef = jax.tree.flatten(state.params)
-        for table in plan.tables:
-            x = leaves[table.leaf]
-            shape = (plan.num_devices * table.owned, *x.shape[1:])
-            leaves[table.leaf] = jax.ShapeDtypeStruct(shape, x.dtype)
-        params = jax.tree.unflatten(treedef, leaves)
-        state = jax.eval_shape(lowering.init_state, params, state.variables)
-        batch |= make_routes_shape(plan.tables, plan.num_devices, plan.num_devices)
-    jaxpr = jax.make_jaxpr(lowering.make_step(due))(state, batch).jaxpr
-    jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), instantiate=True)
-    return _Step(jaxpr, len(jax.tree.leaves(state)))
+    return choose_executables(plan).trace_abstract_step(context, due, batch)
 
 
 def _count_repeated_flops(jaxpr: core.Jaxpr, cache: dict[core.Jaxpr, float]) -> float:
@@ -194,38 +158,6 @@ def add_activation_memory(
     return _add_temporaries(plan, _trace_step(plan, task, batch_shapes, due), is_on_cpu)
 
 
-def _add_turn_temporaries(plan: Plan, step: Turns) -> Plan:
-    peak = step.count_peak_bytes(lambda turn: estimate_peak_bytes(turn.jaxpr, []))
-    # The update's peak is in the plan, and the activations may stay below it.
-    excess = max(0, peak - count_peak_bytes(plan))
-    items = [MemoryItem(f"{TEMPORARIES} of what they add to that", excess)]
-    if plan.remat == "offload":
-        spilled = step.count_spilled_bytes() - sum(
-            item.bytes
-            for item in plan.memory
-            if item.name == "gradients" + IN_HOST_MEMORY
-        )
-        within = estimate_peak_bytes(step.turns[0].jaxpr, [], count_host_bytes)
-        items.append(MemoryItem(ON_HOST, spilled + within))
-    return replace(plan, memory=(*plan.memory, *items))
-
-
-def _add_temporaries(plan: Plan, step: _Step | Turns, is_on_cpu: bool) -> Plan:
-    if isinstance(step, Turns):
-        return _add_turn_temporaries(plan, step)
-    jaxpr, num_leaves = step
-    # The state is donated. Its leaves come first in both the inputs and the outputs.
-    aliases = list(zip(jaxpr.outvars[:num_leaves], jaxpr.invars, strict=False))
-    if not is_on_cpu:
-        # One kernel writes all new state of a parameter, so no old state is copied.
-        aliases = []
-
-    # The peak includes the gradients, which the plan already lists.
-    peak_bytes = estimate_peak_bytes(jaxpr, aliases, count_device_bytes)
-    grad_bytes = sum(item.bytes for item in plan.memory if item.name == "gradients")
-    items = [MemoryItem(TEMPORARIES, max(0, peak_bytes - grad_bytes))]
-    if plan.remat == "offload":
-        offloaded_bytes = estimate_peak_bytes(jaxpr, aliases, count_host_bytes)
-        if offloaded_bytes:
-            items.append(MemoryItem(ON_HOST, offloaded_bytes))
+def _add_temporaries(plan: Plan, step: AbstractStep, is_on_cpu: bool) -> Plan:
+    items = step.estimate_temporaries(plan, is_on_cpu)
     return replace(plan, memory=(*plan.memory, *items))

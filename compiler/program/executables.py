@@ -6,7 +6,6 @@ the host. Each distinct set of due exchanges therefore gets a separate executabl
 compiled on first use, and no collective has to be wrapped in a `lax.cond`.
 """
 
-import ctypes
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
@@ -16,25 +15,25 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.collector import pause_collector
+from diamond.compiler.compat import compile_traced as compile_traced
 from diamond.compiler.compat import dce_jaxpr, get_compiler_options
-from diamond.compiler.exchange.redundancy.coded import repeat_shapes
+from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.program.batches import put_global_array
+from diamond.compiler.program.abstract_step import AbstractStep
+from diamond.compiler.program.batches import find_local_rows, put_global_array
 from diamond.compiler.program.buffer_views import reshape_shards
+from diamond.compiler.program.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
-from diamond.compiler.program.loss_periods import make_loss_periods
-from diamond.compiler.step.context import StepFn, make_context
+from diamond.compiler.program.loss_periods import make_periods
+from diamond.compiler.step.context import StepContext, StepFn, make_context
 from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.shared_arrays import copy_shared
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
-
-# Values in a step's arguments from which memory matters more than a few page faults.
-_LARGE_STATE = 2**24
 
 
 class Executables:
@@ -45,6 +44,7 @@ class Executables:
 
     Attributes:
         meshes: The mesh that computes, followed by that of its twins if it has any.
+        platform: That of their devices.
         batch_shapes: Shapes and dtypes of a global batch.
         batch_shardings: Sharding of each array in a training batch.
         eval_shardings: Sharding of each array in an evaluation batch.
@@ -52,7 +52,7 @@ class Executables:
         check_examples: Raises if the model cannot evaluate a batch of host arrays.
         frozen: The parameters that no step changes, donates or copies.
         average: Maintains a running average of the parameters. None if not configured.
-        loss_periods: Follows the loss for `by_loss`. None without that rule.
+        periods: Chooses the periods of the exchanges, between steps.
         population: The mesh axis of a population, or None.
         overlapped: Mesh axes whose exchanges overlap with later steps. Only
             `OverlappedExecutables` has any.
@@ -68,7 +68,7 @@ class Executables:
         self.batch_shapes = batch_shapes
         self._compiled_steps: dict[DueExchanges, jax.stages.Compiled] = {}
         replicated = NamedSharding(mesh, PartitionSpec())
-        self._mesh = mesh
+        self._mesh, self.platform = mesh, mesh.devices.flat[0].platform
         self.meshes: tuple[Mesh, ...] = (mesh,)
         specs = context.specs
         self._state_shardings = context.make_shardings(specs.state)
@@ -94,7 +94,7 @@ class Executables:
         if plan.average_decay is not None:
             shardings = context.make_shardings(specs.owned)
             self.average = ParameterAverage(plan.average_decay, shardings, frozen)
-        self.loss_periods = make_loss_periods(plan, mesh, specs.metrics)
+        self.periods = make_periods(plan, mesh, specs.metrics)
         measure = self._consolidation.accept_dims(make_measure(plan.axes, task))
         self.measure = jax.jit(measure, out_shardings=replicated)
         self.check_examples: Callable[[Any], object] = lambda batch: None
@@ -194,6 +194,22 @@ class Executables:
     def trace_step_parts(self, due: DueExchanges) -> list[jax.stages.Traced]:
         """Returns the programs of a step for `diamondc compile` to show."""
         return [self.trace_step(due)]
+
+    @staticmethod
+    def trace_abstract_step(
+        context: StepContext, due: DueExchanges, batch: BatchShapes
+    ) -> AbstractStep:
+        """Traces what the devices compute in a step, for a mesh that need not exist."""
+        lowering = Lowering(context)
+        return AbstractStep(lowering.make_step(due), lowering.abstract_state(), batch)
+
+    def count_compiled_bytes(self, due: DueExchanges) -> int:
+        """Returns the most memory that a step needs on a device, by its compiler."""
+        sizes = [part.memory_analysis() for part in self.compile_step_parts(due)]
+        return max(
+            int(m.argument_size_in_bytes) + count_temporary_bytes(m, self.platform)
+            for m in sizes
+        )
 
     def start_agreements(
         self, arrays: StateArrays, exchanges: frozenset[str]
@@ -308,6 +324,13 @@ class Executables:
             add_shardings(shapes, self._context.specs.for_batch(shapes), self._mesh)
         )
 
+    @cached_property
+    def row_indices(self) -> np.ndarray:
+        """The global batch index of each row that this process needs for a step."""
+        spans = [find_local_rows(x.shape, x.sharding) for x in self.batch.values()]
+        rows = repeat_rows(self._context.plan.axes, self._context.plan.batch)
+        return rows[min(s.start for s in spans) : max(s.stop for s in spans)]
+
 
 def ignores_key(init: Callable[[jax.Array], Any], key: jax.Array) -> bool:
     """Returns whether `init` samples nothing, as that of a module instance."""
@@ -330,21 +353,6 @@ def _jit_initializer(
     # executable that does not depend on the mesh, so all schemes can share it.
     sample = jax.jit(init, compiler_options=options)
     return lambda key: jax.device_put(sample(key), shardings)
-
-
-def compile_traced(traced: jax.stages.Traced, mesh: Mesh) -> jax.stages.Compiled:
-    """Lowers and compiles a traced step with Diamond's compiler options."""
-    lowered: jax.stages.Lowered = traced.lower()
-    compiled = lowered.compile(compiler_options=get_compiler_options(mesh))
-    if sum(x.size for x in jax.tree.leaves(traced.in_avals)) > _LARGE_STATE:
-        _release_free_memory()
-    return compiled
-
-
-def _release_free_memory() -> None:
-    """Returns the compiler's scraps to the system: no large array fits between them."""
-    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # Only glibc has it.
-        trim(0)
 
 
 def add_shardings(shapes: Any, specs: Any, mesh: Mesh) -> Any:

@@ -87,9 +87,9 @@ def explain(plan: Plan, transport: Transport = "gloo") -> str:
         if axis.examples or isinstance(axis.strategy, vocabulary.Features):
             title = f"data sent by each member of `{axis.name}` during training"
             sections[title] = _describe_egress(plan, axis)
-    sections["memory per device"] = format_table(_tabulate_memory(plan))
-    kind = "host" if plan.has_host_tables else "pinned host"
-    sections[f"{kind} memory per device"] = describe_host_memory(plan)
+    on_host = describe_host_memory(plan)
+    sections["memory per device"] = format_table(_tabulate_memory(plan, bool(on_host)))
+    sections |= on_host
     sections["copies in a step, per device"] = describe_transfers(plan)
     twins = list_twin_memory(plan) if transport == "gloo" else []
     twin_rows = [[item.name, format_bytes(item.bytes)] for item in twins]
@@ -361,9 +361,8 @@ def _describe_egress(plan: Plan, axis: MeshAxis) -> list[str]:
     return format_table(rows)
 
 
-def _tabulate_memory(plan: Plan) -> list[list[str]]:
+def _tabulate_memory(plan: Plan, has_host_section: bool) -> list[list[str]]:
     # Without `offload`, the total has what `remat` keeps on the host.
-    has_host_section = plan.offload != "none" or plan.has_host_tables
     items = [i for i in plan.memory if not (has_host_section and i.is_on_host)]
     rows = [[item.name, format_bytes(item.bytes)] for item in items]
     total = sum(item.bytes for item in items)

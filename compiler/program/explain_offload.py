@@ -16,22 +16,24 @@ DEFAULT_PINNED_GIB = 64  # XLA's limit for a GPU
 _MARGIN = 1.25
 
 
-def describe_host_memory(plan: Plan) -> list[str]:
-    """Returns the table of what is offloaded, and how to make room for it."""
+def describe_host_memory(plan: Plan) -> dict[str, list[str]]:
+    """Returns the section, if any, of what is offloaded and how to make room for it."""
     if plan.offload == "none" and not plan.has_host_tables:
-        return []
+        return {}
     sizes = {item.name: item.bytes for item in plan.memory if item.is_on_host}
     sizes["together"] = total = sum(sizes.values())
     lines = format_table(
         [[n.removesuffix(IN_HOST_MEMORY), format_bytes(x)] for n, x in sizes.items()]
     )
+    if plan.has_host_tables:  # They are not pinned.
+        return {"host memory per device": lines}
     limit = math.ceil(_MARGIN * total / 2**30)
-    if limit > DEFAULT_PINNED_GIB and not plan.has_host_tables:  # They are not pinned.
+    if limit > DEFAULT_PINNED_GIB:
         lines.append(
             f"XLA pins at most {DEFAULT_PINNED_GIB} GiB for a GPU; for a quarter to "
             f"spare, set XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB={limit}"
         )
-    return lines
+    return {"pinned host memory per device": lines}
 
 
 def describe_transfers(plan: Plan) -> list[str]:

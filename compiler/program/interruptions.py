@@ -11,7 +11,7 @@ from diamond.compiler.cost.goodput import (
     count_steps_at_risk,
     has_members,
 )
-from diamond.compiler.cost.machine import Engine
+from diamond.compiler.cost.machine import ENGINES, Engine
 from diamond.dsl.diagnostics.wording import format_count, format_table
 from diamond.dsl.vocabulary import Coded, Scheme, members
 
@@ -71,7 +71,7 @@ def _estimate_cost(scheme: Scheme, engine: Engine) -> InterruptionCost:
     assert scheme.interruptions is not None
     goodput = {t: compute_goodput(scheme, t, engine) for t in STEP_SECONDS}
     steps_lost = count_steps_at_risk(scheme, engine) / 2
-    if engine == "mesh":
+    if ENGINES[engine].fails_whole:
         num_hosts = scheme.mesh[0].size if scheme.mesh else 1
         wait_seconds = scheme.interruptions.absence
         return InterruptionCost(wait_seconds, steps_lost, num_hosts, goodput)

@@ -7,16 +7,40 @@ import jax
 from jax.sharding import Mesh
 
 from diamond.compiler.collector import pause_collector
+from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.offload.gradient import Sections, select_block
 from diamond.compiler.offload.step import OffloadedLowering
-from diamond.compiler.offload.turns import DEVICE, HOST, Turn, Turns, move
+from diamond.compiler.offload.turns import DEVICE, HOST, Turns, move
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
-from diamond.compiler.plan import Plan
+from diamond.compiler.plan import IN_HOST_MEMORY, ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import DueExchanges, list_step_variants
+from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.certify import count_temporary_bytes
 from diamond.compiler.program.executables import Executables
+from diamond.compiler.program.liveness import count_host_bytes, estimate_peak_bytes
+from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
+
+
+class _StepInTurns(AbstractStep):
+    def __init__(self, turns: Turns) -> None:
+        self._turns, self.jaxpr = turns, turns.jaxpr
+
+    def estimate_temporaries(self, plan: Plan, is_on_cpu: bool) -> list[MemoryItem]:
+        step = self._turns
+        peak = step.count_peak_bytes(lambda turn: estimate_peak_bytes(turn.jaxpr, []))
+        # The update's peak is in the plan, and the activations may stay below it.
+        excess = max(0, peak - count_peak_bytes(plan))
+        items = [MemoryItem(f"{TEMPORARIES} of what they add to that", excess)]
+        if plan.remat == "offload":
+            name = "gradients" + IN_HOST_MEMORY
+            listed = sum(item.bytes for item in plan.memory if item.name == name)
+            within = estimate_peak_bytes(step.turns[0].jaxpr, [], count_host_bytes)
+            items.append(
+                MemoryItem(ON_HOST, step.count_spilled_bytes() - listed + within)
+            )
+        return items
 
 
 class OffloadedExecutables(Executables):
@@ -59,15 +83,21 @@ class OffloadedExecutables(Executables):
         turns = self.get_turns(due)
         return [turns.trace(turn) for turn in {t.key: t for t in turns.turns}.values()]
 
+    @staticmethod
+    def trace_abstract_step(
+        context: StepContext, due: DueExchanges, batch: BatchShapes
+    ) -> AbstractStep:
+        """Traces all turns of a step."""
+        return _StepInTurns(OffloadedLowering(context).make_step_turns(due, batch))
+
     def count_compiled_bytes(self, due: DueExchanges) -> int:
         """Returns a device's peak, with each turn's temporaries by its compiler."""
-        turns, platform = self.get_turns(due), self._mesh.devices.flat[0].platform
-
-        def count_temporaries(turn: Turn) -> int:
-            analysis = turns.compile(turn).memory_analysis()
-            return count_temporary_bytes(analysis, platform)
-
-        return turns.count_peak_bytes(count_temporaries)
+        turns = self.get_turns(due)
+        return turns.count_peak_bytes(
+            lambda x: count_temporary_bytes(
+                turns.compile(x).memory_analysis(), self.platform
+            )
+        )
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether this step has run before."""

@@ -20,6 +20,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Compiled
 
+from diamond.compiler.compat import compile_traced
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -27,7 +28,6 @@ from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.executables import (
     Executables,
     add_shardings,
-    compile_traced,
 )
 from diamond.compiler.program.split_step import (
     Means,

@@ -18,7 +18,6 @@ from jax.sharding import Mesh
 
 from diamond.compiler.cost.machine import find_transport, look_up_machine
 from diamond.compiler.deprecated import Stacking, accept_old_keys
-from diamond.compiler.exchange.redundancy.coded import repeat_rows
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.model_axes import find_model_axes
 from diamond.compiler.parallelism.sequence import make_zigzag_order
@@ -33,7 +32,7 @@ from diamond.compiler.plan.plan import (
     find_starting_exchanges,
     list_step_variants,
 )
-from diamond.compiler.program.batches import check_batch, find_local_rows, put_batch
+from diamond.compiler.program.batches import check_batch, put_batch
 from diamond.compiler.program.buffer_views import assemble_local_shards
 from diamond.compiler.program.certify import Certificate, certify
 from diamond.compiler.program.estimates import (
@@ -49,7 +48,7 @@ from diamond.compiler.program.interruptions import describe_interruptions
 from diamond.compiler.program.restored_state import place_state
 from diamond.compiler.step.batch_tree import flatten_batch
 from diamond.compiler.step.shared_arrays import copy_shared
-from diamond.compiler.step.state import PERIOD_KEY, State
+from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Params, Task
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.vocabulary import Pipeline, Scheme
@@ -97,14 +96,13 @@ class Program:
 
     def init(self, key: jax.Array) -> State:
         """Returns the initial training state, a deterministic function of `key`."""
-        arrays = self.executables.init(key)
-        optimizer = replace_numbers(arrays.optimizer, self.numbers)
-        arrays = arrays._replace(optimizer=optimizer)
-        averager = self.executables.average
+        executables = self.executables
+        arrays, averager = executables.init(key), executables.average
+        arrays = arrays._replace(
+            optimizer=replace_numbers(arrays.optimizer, self.numbers)
+        )
         average = None if averager is None else averager.init(arrays.params)
-        if follower := self.executables.loss_periods:
-            arrays = arrays._replace(rules=arrays.rules | {PERIOD_KEY: follower.init()})
-        return State(np.asarray(0, np.int32), *arrays, average)
+        return _make_state(0, arrays, executables.periods.init(), average)
 
     def step(self, state: State, batch: Any) -> tuple[State, dict[str, jax.Array]]:
         """Dispatches one training step, compiling it on first use.
@@ -142,16 +140,14 @@ class Program:
         average = state.average
         if self.executables.average is not None:
             average = self.executables.average.update(average, arrays.params, step + 1)
-        if follower := self.executables.loss_periods:
-            period = follower.update(state.rules[PERIOD_KEY], metrics["loss"], step + 1)
-            arrays = arrays._replace(rules=arrays.rules | {PERIOD_KEY: period})
-        return State(np.asarray(step + 1, np.int32), *arrays, average), metrics
+        periods = self.executables.periods.update(
+            state.rules, metrics["loss"], step + 1
+        )
+        return _make_state(step + 1, arrays, periods, average), metrics
 
     def plan_for(self, state: State) -> Plan:
         """Returns `plan` with the periods that `by_loss` has chosen up to `state`."""
-        if follower := self.executables.loss_periods:
-            return follower.get_plan(follower.read_course(state.rules[PERIOD_KEY]))
-        return self.plan
+        return self.executables.periods.find_plan(state.rules) or self.plan
 
     def periods(self, state: State) -> Course:
         """Returns `(first step, period)` for each known change of the period."""
@@ -193,26 +189,15 @@ class Program:
         return ShardedBatch(arrays | self.executables.route(batch))
 
     def _repeat_rows(self, array: Any) -> np.ndarray:
-        """Gathers `_row_indices` from a global batch or from this process's rows."""
+        """Gathers `row_indices` from a global batch or from this process's rows."""
         offset = 0 if len(array) == self.plan.batch else self.rows.start
-        return np.take(np.asarray(array), self._row_indices - offset, axis=0)
-
-    @cached_property
-    def _row_indices(self) -> np.ndarray:
-        """The global batch index of each row on this process's devices."""
-        spans = [
-            find_local_rows(shape.shape, self.executables.batch_shardings[name])
-            for name, shape in self.executables.batch.items()
-        ]
-        rows = repeat_rows(self.plan.axes, self.plan.batch)
-        return rows[min(s.start for s in spans) : max(s.stop for s in spans)]
+        return np.take(np.asarray(array), self.executables.row_indices - offset, axis=0)
 
     @cached_property
     def rows(self) -> slice:
         """The rows of a batch that the devices of this process hold."""
-        if self.plan.tables:  # An owner must know what all other devices look up.
-            return slice(0, self.plan.batch)
-        return slice(int(self._row_indices.min()), int(self._row_indices.max()) + 1)
+        indices = self.executables.row_indices
+        return slice(int(indices.min()), int(indices.max()) + 1)
 
     def is_compiled(self, state: State) -> bool:
         """Whether the next step runs without compiling first."""
@@ -362,14 +347,12 @@ class Program:
         arrays = self.executables.arrays
         averager = self.executables.average
         average = None if averager is None else averager.init_shapes(arrays.params)
-        if follower := self.executables.loss_periods:
-            arrays = arrays._replace(rules=arrays.rules | {PERIOD_KEY: follower.shapes})
-        return State(np.asarray(0, np.int32), *arrays, average)
+        return _make_state(0, arrays, self.executables.periods.shapes, average)
 
     def explain(self) -> str:
         """Returns a report of the mesh, algorithms, communication, memory and FLOPs."""
         shapes = self.executables.batch_shapes
-        is_on_cpu = self.mesh.devices.flat[0].platform == "cpu"
+        is_on_cpu = self.executables.platform == "cpu"
         plan = add_flops(self.plan, self.task, shapes)
         plan = add_activation_memory(plan, self.task, shapes, is_on_cpu=is_on_cpu)
         text = explain(plan, find_transport(self.scheme) if is_on_cpu else "native")
@@ -390,4 +373,9 @@ class Program:
         steps = list_step_variants(self.plan)
         compiled = {due: self.executables.compile_step_parts(due) for due in steps}
         copy = self.executables.member_copy if self.plan.copies else None
-        return certify(self.plan, compiled, self.mesh.devices.flat[0].platform, copy)
+        return certify(self.plan, compiled, self.executables.platform, copy)
+
+
+def _make_state(step: int, arrays: StateArrays, periods: Any, average: Any) -> State:
+    arrays = arrays._replace(rules={**arrays.rules, **periods})
+    return State(np.asarray(step, np.int32), *arrays, average)

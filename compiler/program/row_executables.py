@@ -8,10 +8,10 @@ are on the devices, and in executables for the CPU if they are in host memory.
 
 import weakref
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import cached_property
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -28,11 +28,13 @@ from diamond.compiler.parallelism.rows import (
 )
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
+from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.executables import Executables, add_shardings, ignores_key
 from diamond.compiler.program.huge_pages import use_huge_pages
-from diamond.compiler.step.context import StepFn
+from diamond.compiler.step.context import StepContext, StepFn
 from diamond.compiler.step.lookups import find_host, find_lookups, make_task_finder
+from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
@@ -74,7 +76,30 @@ class RowExecutables(Executables):
 
         self._find_ids = jax.jit(find_ids)
         self.check_examples = make_task_finder(task, axis.strategy, evaluates=True)
-        self._has_run = False
+        # An owner must know what all other devices look up.
+        self.row_indices = np.arange(plan.batch)
+        # The last step's tables. A state that is dropped must free them.
+        self._latest: list[weakref.ref[jax.Array]] = []
+        # Under `store = host`: the next routes, and their rows of those tables.
+        self._ahead: tuple[jax.Array, Arrays] | None = None
+
+    @staticmethod
+    def trace_abstract_step(
+        context: StepContext, due: DueExchanges, batch: BatchShapes
+    ) -> AbstractStep:
+        """Traces the step on only the rows that it touches."""
+        plan, lowering = context.plan, Lowering(context)
+        state, size = lowering.abstract_state(), plan.num_devices
+        leaves, treedef = jax.tree.flatten(state.params)
+        for table in plan.tables:
+            x = leaves[table.leaf]
+            leaves[table.leaf] = jax.ShapeDtypeStruct(
+                (size * table.owned, *x.shape[1:]), x.dtype
+            )
+        params = jax.tree.unflatten(treedef, leaves)
+        state = jax.eval_shape(lowering.init_state, params, state.variables)
+        routes = make_routes_shape(plan.tables, size, size)
+        return AbstractStep(lowering.make_step(due), state, {**batch, **routes})
 
     def _select(self, arrays: StateArrays) -> Arrays:
         leaves = jax.tree.leaves(arrays)
@@ -155,12 +180,15 @@ class RowExecutables(Executables):
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
     ) -> tuple[StateArrays, Metrics]:
         """Runs one training step, which writes its rows into the donated tables."""
-        # Not in `init`, since a restored state replaces that one.
-        if not self._has_run:
-            self._has_run = True
-            for table in self._select(arrays):
+        tables = self._select(arrays)
+        # A state that the last step did not return is new, restored or another trial's.
+        if [id(ref()) for ref in self._latest] != list(map(id, tables)):
+            self._ahead = None
+            for table in tables:
                 use_huge_pages(table)
-        return self._run(due, arrays, batch)
+        arrays, metrics = self._run(due, arrays, batch)
+        self._latest = list(map(weakref.ref, self._select(arrays)))
+        return arrays, metrics
 
     def _run(
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
@@ -189,14 +217,6 @@ class RowExecutables(Executables):
         }
 
 
-class _Ahead(NamedTuple):
-    """The rows of the next step, valid for just this batch and these tables."""
-
-    routes: jax.Array
-    tables: list[weakref.ref[jax.Array]]  # A state that is dropped must free them.
-    rows: Arrays
-
-
 class HostRowExecutables(RowExecutables):
     """The executables of a program whose tables are in host memory.
 
@@ -215,7 +235,6 @@ class HostRowExecutables(RowExecutables):
             )
         self._host = NamedSharding(Mesh([find_host()], ("host",)), PartitionSpec())
         self._upcoming: deque[jax.Array] = deque(maxlen=_MAX_UPCOMING)
-        self._ahead: _Ahead | None = None
         self._take = jax.jit(_take_rows)
         self._put = jax.jit(_put_rows, donate_argnums=0)
         spec = self._by_rows.spec
@@ -255,10 +274,7 @@ class HostRowExecutables(RowExecutables):
         """Runs one training step, and fetches the rows of the next one meanwhile."""
         tables, routes = self._select(arrays), batch[ROUTES]
         ahead, self._ahead = self._ahead, None
-        if ahead and ahead.routes is routes and _refer_to(ahead.tables, tables):
-            rows = ahead.rows
-        else:
-            rows = self._fetch(tables, routes)
+        rows = ahead[1] if ahead and ahead[0] is routes else self._fetch(tables, routes)
         arrays, metrics = super()._run(due, self._replace(arrays, rows), batch)
         updated = self._select(arrays)
 
@@ -270,8 +286,7 @@ class HostRowExecutables(RowExecutables):
             rows = self._refresh(stale, owned[0], updated, owned[1])
         updated = jax.device_put(updated, self._host)
         tables = self._put(tables, self._number_rows(routes), updated)
-        if following is not None:
-            self._ahead = _Ahead(following, list(map(weakref.ref, tables)), rows)
+        self._ahead = None if following is None else (following, rows)
         return self._replace(arrays, tables), metrics
 
     def _fetch(self, tables: Arrays, routes: jax.Array) -> Arrays:
@@ -327,14 +342,3 @@ def _refresh_rows(
         places = jnp.searchsorted(new_ids, ids)
         fresh.append(jnp.where((new_ids[places] == ids)[:, None], rows[places], old))
     return fresh
-
-
-def _refer_to(references: Sequence[weakref.ref[jax.Array]], arrays: Arrays) -> bool:
-    return all(ref() is x for ref, x in zip(references, arrays, strict=True))
-
-
-def choose_executables(plan: Plan) -> type[Executables]:
-    """Returns the class that suits where a plan keeps its tables, if it has any."""
-    if not plan.tables:
-        return Executables
-    return HostRowExecutables if plan.has_host_tables else RowExecutables

@@ -8,12 +8,20 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Jaxpr, get_opaque_trace_state
+from jax.extend.core import get_opaque_trace_state
 
-from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs
+from diamond.compiler.compat import dce_jaxpr, iter_equations
 from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.rows import RowSubset, check_row_numbers
-from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, BatchShapes, Params, Task
+from diamond.compiler.step.task import (
+    EXAMPLE_INDICES,
+    Batch,
+    BatchShapes,
+    Params,
+    Task,
+    make_zeros,
+    trace_init,
+)
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import Rows
 
@@ -48,7 +56,7 @@ def find_lookups(task: Task, paths: Sequence[str], batch: Batch) -> list[jax.Arr
 
     Call it under `jit`, which drops all that `count_lookups` has shown to be unused.
     """
-    zeros = _make_zeros(task.abstract_params())
+    zeros = make_zeros(task.abstract_params())
     return _record_lookups(_get_loss(task), paths, zeros, zeros, batch)[1]
 
 
@@ -70,7 +78,7 @@ def make_row_finder(
 
     @jax.jit
     def find_ids(inputs: Any) -> list[jax.Array]:
-        zeros = _make_zeros(shapes)
+        zeros = make_zeros(shapes)
         return _record_lookups(apply, paths, zeros, zeros, inputs, is_strict)[1]
 
     def find_rows(inputs: Any) -> dict[str, np.ndarray]:
@@ -151,21 +159,14 @@ def _check_random_lookups(
             training, paths, {**batch, EXAMPLE_INDICES: jnp.asarray(indices)}
         )
 
-    variables = jax.eval_shape(lambda: task.variables.init(jax.random.key(0)))  # type: ignore[union-attr]
+    variables = trace_init(task.variables.init)
     traced = jax.make_jaxpr(find_ids)(variables, dict(shapes)).jaxpr
     for path in paths:
         live, is_used = dce_jaxpr(traced, [each == path for each in paths])
-        if any(is_used[: len(jax.tree.leaves(variables))]) and _draws(live):
+        draws = any(x.primitive.name == "random_bits" for x in iter_equations(live))
+        if draws and any(is_used[: len(jax.tree.leaves(variables))]):
             remedy = "draw them with the data, or "
             raise ValueError(_advise(path, "a random stream picks the rows of", remedy))
-
-
-def _draws(jaxpr: Jaxpr) -> bool:
-    return any(
-        equation.primitive.name == "random_bits"
-        or any(map(_draws, iter_inner_jaxprs(equation)))
-        for equation in jaxpr.eqns
-    )
 
 
 def _record_lookups(
@@ -210,10 +211,6 @@ def _record_lookups(
 
 def _get_loss(task: Task) -> Apply:
     return task.loss_and_aux or task.loss
-
-
-def _make_zeros(shapes: Params) -> Params:
-    return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
 
 
 def _advise(path: str, problem: str, remedy: str = "") -> str:

@@ -252,4 +252,15 @@ class Task(NamedTuple):
 
     def abstract_params(self) -> Params:
         """Returns the parameters' shapes and dtypes without initializing them."""
-        return jax.eval_shape(self.init, jax.eval_shape(lambda: jax.random.key(0)))
+        return trace_init(self.init)
+
+
+def trace_init(init: Callable[[jax.Array], Params]) -> Params:
+    """Returns the result of `init(key)` as a pytree of `jax.ShapeDtypeStruct`."""
+    # Even the key is abstract, so that no device is needed.
+    return jax.eval_shape(init, jax.eval_shape(lambda: jax.random.key(0)))
+
+
+def make_zeros(shapes: Any) -> Any:
+    """Returns zeros in the shapes and dtypes of a pytree, whatever its shardings."""
+    return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)

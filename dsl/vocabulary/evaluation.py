@@ -20,13 +20,13 @@ _ERROR_SUFFIXES = ("loss", "error", "error_rate", "perplexity", "cross_entropy")
 _ERROR_ABBREVIATIONS = ("mse", "rmse", "mae", "mape", "nll", "ppl", "wer", "cer")
 
 
-def _metric_arg() -> Any:
-    """Declares the `metric` argument of `Best` and `Patience`."""
+def metric_arg() -> Any:
+    """Declares the `metric` argument of a term that compares evaluations."""
     return arg("name of an evaluation metric", default="loss", is_identifier=True)
 
 
-def _better_arg() -> Any:
-    """Declares the `better` argument of `Best` and `Patience`."""
+def better_arg() -> Any:
+    """Declares the `better` argument of a term that compares evaluations."""
     return arg(
         "direction of improvement; defaults to `lower` for losses, errors and "
         "perplexity, and `higher` otherwise",
@@ -39,8 +39,8 @@ def _better_arg() -> Any:
 class Best(Term):
     """Keeps the checkpoint with the best held-out metric."""
 
-    metric: str = _metric_arg()
-    better: str | None = _better_arg()
+    metric: str = metric_arg()
+    better: str | None = better_arg()
 
 
 @record
@@ -52,8 +52,8 @@ class Patience(Term):
     """
 
     evaluations: int = arg("evaluations without improvement", default=5, minimum=1)
-    metric: str = _metric_arg()
-    better: str | None = _better_arg()
+    metric: str = metric_arg()
+    better: str | None = better_arg()
 
 
 @record

@@ -10,6 +10,7 @@ The strategies are implemented in `compiler/parallelism/`.
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.compression import Compression, NoCompression
+from diamond.dsl.vocabulary.evaluation import better_arg, metric_arg
 
 
 @record
@@ -172,14 +173,8 @@ class Population(Term):
         minimum=0.0,
         maximum=1.0,
     )
-    metric: str = arg(
-        "held-out metric that ranks the members", default="loss", is_identifier=True
-    )
-    better: str | None = arg(
-        "direction of improvement, as for `best`",
-        default=None,
-        choices=("lower", "higher"),
-    )
+    metric: str = metric_arg()
+    better: str | None = better_arg()
     examples: int | None = arg(
         "most held-out examples that a round judges on; defaults to all",
         default=None,

@@ -26,6 +26,7 @@ from diamond.compiler.step.task import (
     Predictions,
     Task,
     TokenGroups,
+    trace_init,
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary.losses import CrossEntropy
@@ -65,7 +66,6 @@ from diamond.runtime.tasks.precision import (
     widen_init,
     widen_to_fp64,
 )
-from diamond.runtime.tasks.tracing import trace_init
 from diamond.runtime.tasks.user_measure import measure_values, report_values
 
 

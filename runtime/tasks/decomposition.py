@@ -18,9 +18,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Jaxpr
 
-from diamond.compiler.compat import iter_inner_jaxprs, unwrap_jaxpr
+from diamond.compiler.compat import iter_equations, unwrap_jaxpr
 from diamond.compiler.step.task import Batch, BatchShapes, Params
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.tasks.example_sums import find_nonlinear
@@ -101,7 +100,8 @@ def _test_numerically(
             traced = jax.jit(evaluate).trace(noise, dict(shapes))
     except Exception:  # e.g. a loss that hard-codes the batch size in a reshape
         return set(names)
-    if _is_untestable(unwrap_jaxpr(traced.jaxpr)):
+    equations = iter_equations(unwrap_jaxpr(traced.jaxpr))
+    if any(each.primitive.name in UNTESTABLE_PRIMITIVES for each in equations):
         return set()
     compiled = traced.lower().compile()
     coupled = set()
@@ -117,14 +117,6 @@ def _test_numerically(
             if not abs(actual[name] - expected[name]) <= RELATIVE_TOLERANCE * scale:
                 coupled.add(name)
     return coupled
-
-
-def _is_untestable(jaxpr: Jaxpr) -> bool:
-    return any(
-        equation.primitive.name in UNTESTABLE_PRIMITIVES
-        or any(map(_is_untestable, iter_inner_jaxprs(equation)))
-        for equation in jaxpr.eqns
-    )
 
 
 def _make_test_batches(

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend import core
 
-from diamond.compiler.compat import iter_inner_jaxprs
+from diamond.compiler.compat import iter_equations
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import (
@@ -21,6 +21,7 @@ from diamond.compiler.step.task import (
     BatchShapes,
     Task,
     override_gather,
+    trace_init,
 )
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.console.user_warnings import warn_user
@@ -31,7 +32,6 @@ from diamond.runtime.models.example_keys import (
     SHARED_KEY,
     Shape,
 )
-from diamond.runtime.tasks.tracing import trace_init
 
 
 class _Draw(NamedTuple):
@@ -126,7 +126,7 @@ def _trace_draws(
 
 
 def _find_draws(jaxpr: core.Jaxpr) -> Iterator[_Draw]:
-    for equation in jaxpr.eqns:
+    for equation in iter_equations(jaxpr):
         name = equation.primitive.name
         if name in ("random_bits", "random_split", "random_gamma"):
             key: Any = equation.invars[0].aval
@@ -134,5 +134,3 @@ def _find_draws(jaxpr: core.Jaxpr) -> Iterator[_Draw]:
             if str(key.dtype).startswith((EXAMPLE_KEY, SHARED_KEY)):
                 is_shared = str(key.dtype).startswith(SHARED_KEY)
                 yield _Draw(name, is_shared, key.shape, result.shape[key.ndim :])
-        for inner in iter_inner_jaxprs(equation):
-            yield from _find_draws(inner)

@@ -11,16 +11,10 @@ import jax
 from flax import nnx
 
 from diamond.compiler.step.model_variables import join_trees
-from diamond.compiler.step.task import Params, Task
+from diamond.compiler.step.task import Params, Task, trace_init
 from diamond.runtime.models.functional import ModuleFactory, select_submodule
 
 T = TypeVar("T")
-
-
-def trace_init(init: Callable[[jax.Array], Params]) -> Params:
-    """Returns the result of `init(key)` as a pytree of `jax.ShapeDtypeStruct`."""
-    # Even the key is abstract, so that no device is needed.
-    return jax.eval_shape(init, jax.eval_shape(lambda: jax.random.key(0)))
 
 
 def trace_model_state(task: Task) -> Params:

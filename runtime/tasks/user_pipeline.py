@@ -18,7 +18,13 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BlockOutput,
     PipelineParts,
 )
-from diamond.compiler.step.task import Batch, Metrics, Params, collect_metrics
+from diamond.compiler.step.task import (
+    Batch,
+    Metrics,
+    Params,
+    collect_metrics,
+    trace_init,
+)
 from diamond.compiler.step.weighted_loss import apply_weight_factor, pop_weight_factor
 from diamond.dsl.legality.parallelism.pipeline_module import ModuleParts
 from diamond.runtime.models.functional import (
@@ -35,7 +41,6 @@ from diamond.runtime.tasks.loss_probe import (
 )
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.precision import PrecisionCasts
-from diamond.runtime.tasks.tracing import trace_init
 
 
 class EmbedAndHead(nnx.Module):

@@ -15,6 +15,7 @@ from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.transfers import count_transfers
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.program import row_executables
 from diamond.compiler.program.explain import count_dense_bytes
 from diamond.runtime.reference import ReferenceEngine
 
@@ -312,6 +313,15 @@ def test_other_uses_of_a_table_are_refused(loss, message) -> None:
 def test_unsuitable_parts_are_refused(scheme, parts, message) -> None:
     with pytest.raises(ValueError, match=message):
         build(scheme, **parts)
+
+
+def test_each_state_gets_huge_pages_once(monkeypatch) -> None:
+    moved = []
+    monkeypatch.setattr(row_executables, "use_huge_pages", moved.append)
+    program = build(make_scheme(1, "sgd", store="host"))
+    for num_states in (1, 2):  # As the trials of a sweep share a program.
+        train(program)
+        assert len(moved) == 2 * num_states
 
 
 def test_a_table_on_huge_pages_is_still_updated_in_place() -> None:
