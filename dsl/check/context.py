@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, Literal
 
-from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT, Diagnostic, Label
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.legality.finding import SchemePath as SchemePath
 from diamond.dsl.records import record
@@ -188,14 +188,16 @@ class Context:
         help: str | None = None,
         labels: tuple[Label, ...] = (),
         severity: Literal["error", "warning"] = "error",
+        is_unbuilt: bool = False,
     ) -> Invalid:
         """Records a `Diagnostic` with the given fields and returns `INVALID`.
 
         Raises:
             ErrorLimitError: If this is an error and `MAX_DIAGNOSTICS` has been reached.
         """
-        diagnostic = Diagnostic(code, message, span, expected, help, labels, severity)
-        return self.add(diagnostic, span)
+        message += NOT_BUILT * is_unbuilt
+        fields = code, message, span, expected, help, labels, severity
+        return self.add(Diagnostic(*fields, is_unbuilt=is_unbuilt), span)
 
     def add(self, diagnostic: Diagnostic, span: Span) -> Invalid:
         """Like `report`, but takes an existing diagnostic and sets its span."""

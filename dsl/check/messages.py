@@ -18,6 +18,7 @@ from diamond.dsl.check.suggestions import (
 )
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
+from diamond.dsl.legality.finding import USE_ARRAYS_ADVICE
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary.arguments import Field
@@ -89,11 +90,11 @@ def report_unimplemented_term(name: tree.Name, family: str, ctx: Context) -> Inv
     omit_hint = f"remove it: no {describe_family(family)} is implemented yet"
     return ctx.report(
         "D035",
-        f"`{name.text}` is part of the language, but this release does not "
-        "implement it",
+        f"`{name.text}` is part of the language",
         name.span,
         expected=join_words(implemented) or None,
         help=None if implemented else omit_hint,
+        is_unbuilt=True,
     )
 
 
@@ -108,7 +109,16 @@ def report_unknown_argument(
     code = "D022" if owner.is_block else "D021"
     message = f"`{owner.name}` has no {owner.noun} `{shorten(name.text)}`"
     expected = join_words(valid_names) if valid_names else f"no {owner.noun}s"
-    ctx.report(code, message, name.span, expected=expected, help=help_text)
+    if is_unbuilt := name.text == "partition" and owner.name in ("text", "images"):
+        help_text = USE_ARRAYS_ADVICE
+    ctx.report(
+        code,
+        message,
+        name.span,
+        expected=expected,
+        help=help_text,
+        is_unbuilt=is_unbuilt,
+    )
 
 
 def report_missing(field: Field, owner: Owner, ctx: Context) -> Invalid:

@@ -84,10 +84,11 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
         ctx.report(
             "D036",
             f"`{field.name} = {format_node(node)}` of `{target.owner}` is part of the "
-            "language, but this release does not implement it",
+            "language",
             node.span,
             expected=f"`{field.default}`, the default",
             help=f"remove `{field.name}`",
+            is_unbuilt=True,
         )
     return value
 

@@ -10,6 +10,8 @@ from typing import Literal
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.records import record
 
+NOT_BUILT = "; support for this is not built yet"
+
 
 @record
 class Label:
@@ -33,6 +35,8 @@ class Diagnostic:
         labels: Related spans.
         severity: Errors stop compilation and warnings do not.
         source: The `--set` override that the spans index. None means the scheme's file.
+        is_unbuilt: Whether what is refused has a meaning, and only lacks support. The
+            message then ends with `NOT_BUILT`.
     """
 
     code: str
@@ -43,6 +47,7 @@ class Diagnostic:
     labels: tuple[Label, ...] = ()
     severity: Literal["error", "warning"] = "error"
     source: Source | None = None
+    is_unbuilt: bool = False
 
 
 class SchemeError(Exception):

@@ -116,6 +116,7 @@ def to_json(diagnostic: Diagnostic, source: Source | None) -> dict[str, Any]:
         "code": diagnostic.code,
         "severity": diagnostic.severity,
         "message": diagnostic.message,
+        "is_unbuilt": diagnostic.is_unbuilt,
         "file": source.name if source else None,
         "span": _span_to_json(diagnostic.span, source),
         "expected": diagnostic.expected,

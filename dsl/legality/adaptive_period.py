@@ -30,6 +30,9 @@ from diamond.dsl.vocabulary.roles import (
 from diamond.dsl.vocabulary.scheme import Scheme, has_epochs
 from diamond.dsl.vocabulary.traits import find_streaming_argument, list_periods
 
+# A setting that is in the way, the reason, and its path.
+Conflict = tuple[str, str, SchemePath]
+
 
 def check_adaptive_period(scheme: Scheme) -> Iterator[Finding]:
     """Checks the declared periods, and what they are combined with."""
@@ -39,13 +42,16 @@ def check_adaptive_period(scheme: Scheme) -> Iterator[Finding]:
         if findings := list(_check_periods(rule, path)):
             yield from findings
             continue
-        for subject, reason, other in _iter_conflicts(scheme, phase, rule):
+        unbuilt = list(_iter_unbuilt(scheme, phase, rule))
+        for conflict in (*unbuilt, *_iter_rate_conflicts(scheme, rule)):
+            subject, reason, other = conflict
             yield Finding(
                 "D058",
                 f"this adaptive period cannot be combined with {subject}: {reason}",
                 path,
                 help="change that, or remove `adaptive`",
                 labels=((other, "the conflict"),),
+                is_unbuilt=conflict in unbuilt,
             )
         yield from _check_marks(scheme, phase, list_periods(rule)[-1])
     for phase, _ in rules[1:]:
@@ -55,6 +61,7 @@ def check_adaptive_period(scheme: Scheme) -> Iterator[Finding]:
             (*phase.path, "adaptive"),
             help="remove `adaptive` from one of them",
             labels=(((*rules[0][0].path, "adaptive"), "the first"),),
+            is_unbuilt=True,
         )
 
 
@@ -88,10 +95,10 @@ def _check_periods(rule: Local, path: SchemePath) -> Iterator[Finding]:
         )
 
 
-def _iter_conflicts(
+def _iter_unbuilt(
     scheme: Scheme, phase: ClausePhase, rule: Local
-) -> Iterator[tuple[str, str, SchemePath]]:
-    """Yields `(subject, reason, its path)` for each setting that is in the way."""
+) -> Iterator[Conflict]:
+    """Yields the settings whose implementations rely on one fixed period."""
     if argument := find_streaming_argument(rule):
         reason = "the period can only change when the replicas are equal"
         yield f"`{argument}`", reason, (*phase.path, argument)
@@ -105,6 +112,10 @@ def _iter_conflicts(
     if isinstance(rule.adaptive, ByLoss) and has_members:
         reason = "the loss of one model would decide for the others"
         yield "independent models", reason, ("parallelism",)
+
+
+def _iter_rate_conflicts(scheme: Scheme, rule: Local) -> Iterator[Conflict]:
+    """Yields the settings that leave `by_rate` no schedule to follow."""
     if not isinstance(rule.adaptive, ByRate):
         return
     if find_rate_schedule(scheme) is None:

@@ -99,6 +99,7 @@ def _check_local(local: Local, path: SchemePath) -> Iterator[Finding]:
             (*path, "correction"),
             expected="no `correction`",
             help=f"remove it, or remove {STREAMING_ARGUMENTS}",
+            is_unbuilt=True,
         )
     if local.progress == "keep" and not local.delay:
         yield Finding(

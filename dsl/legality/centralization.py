@@ -54,12 +54,14 @@ class Restriction(NamedTuple):
         setting: Source text of the restricting setting, e.g. `reduce = adasum`.
         reason: Explanation of the restriction, for the error message.
         subpath: Location of the setting within the clause, if it is an argument.
+        is_unbuilt: Whether the others only lack support.
     """
 
     allowed: Terms
     setting: str
     reason: str
     subpath: SchemePath = ()
+    is_unbuilt: bool = False
 
 
 def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
@@ -100,6 +102,7 @@ def check_local_under_gossip(scheme: Scheme) -> Iterator[Finding]:
                     expected=f"no `{argument}`",
                     help="remove it, or use `allreduce`",
                     labels=(gossip.label,),
+                    is_unbuilt=True,
                 )
 
 

@@ -44,13 +44,13 @@ from diamond.dsl.vocabulary.traits import (
 # Explanations for rejecting a codec, or its error feedback, under gossip or a vote.
 NEEDS_FEEDBACK = (
     "a biased codec needs feedback, which under gossip requires a copy of each "
-    "neighbour's parameters on every member (CHOCO-SGD); Diamond does not store these"
+    "neighbour's parameters on every member (CHOCO-SGD)"
 )
 NEEDS_ALL_MEMBERS = (
     "its encoding must be shared by all members, but each member only communicates "
     "with its neighbours"
 )
-FEEDBACK_IS_REDUNDANT = "parameters are sent, and the sender still has the exact ones"
+NEEDS_COPIES = "it requires a copy of each neighbour's parameters on every member"
 VOTES_LACK_MAGNITUDE = "the error of a vote has no magnitude"
 
 
@@ -78,9 +78,10 @@ def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
                 expected=expected,
                 help=f"{advice}: plain `allreduce` supports `{codec.name}`",
                 labels=((setting_path, f"`{restriction.setting}` here"),),
+                is_unbuilt=restriction.is_unbuilt,
             )
         elif get_feedback(codec.term) and _forbids_feedback(centralization.term):
-            reason = FEEDBACK_IS_REDUNDANT if is_gossip else VOTES_LACK_MAGNITUDE
+            reason = NEEDS_COPIES if is_gossip else VOTES_LACK_MAGNITUDE
             yield Finding(
                 "D084",
                 f"`{codec.name}` over `{codec.axis}` cannot use error feedback with "
@@ -89,6 +90,7 @@ def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
                 expected="`feedback = false`",
                 help=f"write `{codec.name}(feedback = false)`",
                 labels=((centralization.path, f"`{restriction.setting}` here"),),
+                is_unbuilt=is_gossip,
             )
 
 
@@ -119,11 +121,14 @@ def _find_codec_restriction(
                 (NoCompression, *BLOCKWISE_CODECS),
                 "parameter_server",
                 "the server decodes each member's message separately before averaging",
+                is_unbuilt=True,
             )
         case Gossip():
             is_shared = isinstance(codec, (*ADDITIVE_CODECS, Ternary))
             reason = NEEDS_ALL_MEMBERS if is_shared else NEEDS_FEEDBACK
-            return Restriction(GOSSIP_CODECS, "gossip", reason)
+            return Restriction(
+                GOSSIP_CODECS, "gossip", reason, is_unbuilt=not is_shared
+            )
         case AllReduce(reduce="adasum"):
             reason = (
                 "adasum needs exact contributions, to compute the angles between them"
@@ -247,6 +252,7 @@ def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
             labels=(
                 (("parallelism", axis.name), "gradients are scattered over this axis"),
             ),
+            is_unbuilt=True,
         )
 
 

@@ -95,6 +95,7 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
             path,
             help=f"remove `separator`, or use `tensor` or `zero` over `{axis.name}`",
             labels=((("parallelism", axis.name), f"`{name}` here"),),
+            is_unbuilt=True,
         )
 
 

@@ -10,7 +10,7 @@ import difflib
 from collections.abc import Container, Iterable, Sequence
 from typing import Literal, TypeAlias
 
-from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label, SchemeError
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT, Diagnostic, Label, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.records import record
@@ -23,6 +23,7 @@ SchemePath: TypeAlias = tuple[str, ...]
 # A secondary location of a finding, with the caption to show there.
 PathLabel: TypeAlias = tuple[SchemePath, str]
 USE_ZERO_ADVICE = "use `zero`, which shards the parameters of any model"
+USE_ARRAYS_ADVICE = "store tokens or pixels for `data arrays`, which has `partition`"
 RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
 # The clauses of a `replicas` block.
 CLAUSES = ("centralization", "consistency", "compression")
@@ -42,6 +43,8 @@ class Finding:
         depends_on: Further settings that the rule read. If one of them was invalid, the
             finding is suppressed as a follow-on error.
         severity: Errors stop compilation, whereas warnings do not.
+        is_unbuilt: Whether the combination has a meaning, and only lacks support. Then
+            `help` names the nearest one that works.
     """
 
     code: str
@@ -52,6 +55,12 @@ class Finding:
     labels: tuple[PathLabel, ...] = ()
     depends_on: tuple[SchemePath, ...] = ()
     severity: Literal["error", "warning"] = "error"
+    is_unbuilt: bool = False
+
+    @property
+    def title(self) -> str:
+        """The message as users read it."""
+        return self.message + NOT_BUILT * self.is_unbuilt
 
     def to_diagnostic(
         self, span: Span | None = None, labels: tuple[Label, ...] = ()
@@ -59,12 +68,13 @@ class Finding:
         """Converts the finding to a `Diagnostic` with the given source locations."""
         return Diagnostic(
             self.code,
-            self.message,
+            self.title,
             span,
             self.expected,
             self.help,
             labels,
             self.severity,
+            is_unbuilt=self.is_unbuilt,
         )
 
 
@@ -83,7 +93,7 @@ class LegalityError(SchemeError):
     def __str__(self) -> str:
         """Returns the findings with their fixes, one per line."""
         return "\n".join(
-            f"{finding.code} {finding.message}"
+            f"{finding.code} {finding.title}"
             + (f"; {finding.help}" if finding.help else "")
             for finding in self.findings
         )
@@ -124,7 +134,7 @@ def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
 
 
 def _format_error(finding: Finding) -> str:
-    line = f"{finding.code}: {finding.message}"
+    line = f"{finding.code}: {finding.title}"
     if finding.expected:
         line += f"; expected {finding.expected}"
     if finding.help:

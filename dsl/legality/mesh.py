@@ -22,7 +22,6 @@ from diamond.dsl.vocabulary.tables import FAMILIES
 
 MAX_AXES = 16
 MAX_PHASES = 100
-NOT_IMPLEMENTED = "is part of the language, but this release does not implement it"
 
 _MEMBERS = {Ensemble: "members of an ensemble", Population: "members of a population"}
 
@@ -201,8 +200,9 @@ def _check_implemented(
         return
     row = next(row for row in FAMILIES[family] if row.term is type(term))
     if not row.is_implemented:
-        message = f"`{row.name}` {NOT_IMPLEMENTED}"
-        yield Finding("D035", message, path, expected=join_words(alternatives) or None)
+        message = f"`{row.name}` is part of the language"
+        expected = join_words(alternatives) or None
+        yield Finding("D035", message, path, expected, is_unbuilt=True)
     for field in list_fields(type(term)):
         value = getattr(term, field.name)
         # An argument can itself be a term, e.g. the outer optimizer of `local`.
@@ -211,7 +211,8 @@ def _check_implemented(
         elif not field.spec.is_implemented and value != field.default:
             yield Finding(
                 "D036",
-                f"`{field.name} = {value}` of `{row.name}` {NOT_IMPLEMENTED}",
+                f"`{field.name} = {value}` of `{row.name}` is part of the language",
                 (*path, field.name),
                 expected=f"`{field.default}`, the default",
+                is_unbuilt=True,
             )

@@ -110,6 +110,7 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
             expected=unweighted_loss,
             help="remove them, or use `tensor` or `zero` instead of `expert`",
             labels=((("parallelism", axis.name), "the experts"),),
+            is_unbuilt=True,
         )
     if scheme.distill is not None:
         yield Finding(
@@ -120,6 +121,7 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
             expected=unweighted_loss,
             help="remove them, or remove `distill`",
             labels=((("distill",), "the student"),),
+            is_unbuilt=True,
         )
     if loss.weights == "balanced" and isinstance(scheme.data, Text):
         yield Finding(
@@ -202,11 +204,12 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
     if remat != "none" and model is not None and not isinstance(model, Transformer):
         yield Finding(
             "D094",
-            f"`remat = {remat}` recomputes blocks, but `{term_name(model)}` has none",
+            f"`remat = {remat}` does not recompute the layers of `{term_name(model)}`",
             ("train", "remat"),
             expected="`none`",
-            help="use a `transformer`, or smaller microbatches with `accumulate`",
+            help="remove it, and save memory with `accumulate`, or use a `transformer`",
             labels=((("model",), "the model"),),
+            is_unbuilt=True,
         )
 
 
@@ -232,6 +235,7 @@ def check_train_mode_layers(scheme: Scheme) -> Iterator[Finding]:
             expected=f"no `{setting}`, or another strategy",
             help=f"use `zero` over `{parallel.axis}`, which supports any model",
             labels=((("parallelism", parallel.axis), "the strategy"),),
+            is_unbuilt=True,
         )
 
 
@@ -275,6 +279,7 @@ def check_student_layers(scheme: Scheme) -> Iterator[Finding]:
             ("distill", "model") if scheme.distill.model else ("distill",),
             expected=f"a student without `{argument}`",
             help="set the student's `model` in `distill`",
+            is_unbuilt=True,
         )
 
 

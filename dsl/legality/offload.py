@@ -39,6 +39,7 @@ def check_offload(scheme: Scheme) -> Iterator[Finding]:
             ("train", "offload"),
             help=advice,
             labels=((path, "the other setting"),),
+            is_unbuilt=True,
         )
 
 

@@ -57,6 +57,7 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"`{optimizer.name}` without `{name}`",
                 help=f"remove `{name}`, or use `sign` for compression",
                 labels=(codec.label,),
+                is_unbuilt=name == "mu_dtype",
             )
 
 

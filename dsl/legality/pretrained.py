@@ -35,6 +35,7 @@ def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
             setting_path,
             help="remove `pretrained`",
             labels=((("parallelism", axis.name), "the ensemble"),),
+            is_unbuilt=True,
         )
 
 
@@ -53,7 +54,9 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
             "D153",
             f"`adapt` only supports `transformer` and `mlp`, not `{term_name(model)}`",
             setting_path,
+            help="remove `adapt` to train all parameters",
             labels=((("model",), "the model"),),
+            is_unbuilt=True,
         )
     for axis, _ in iter_strategies(scheme, Expert):
         yield Finding(
@@ -62,6 +65,7 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
             setting_path,
             help="remove `adapt` to train all parameters",
             labels=((("parallelism", axis.name), "the experts"),),
+            is_unbuilt=True,
         )
     for codec, _ in iter_phases(scheme, OneBit):
         yield Finding(
@@ -71,6 +75,7 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
             setting_path,
             help="use another codec, such as `sign`",
             labels=(codec.label,),
+            is_unbuilt=True,
         )
     if scheme.train.pretrained is None:
         yield Finding(

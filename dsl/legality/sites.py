@@ -7,7 +7,7 @@ and a drift *correction* (SCAFFOLD or FedProx) can compensate for non-IID data.
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import Finding
+from diamond.dsl.legality.finding import USE_ARRAYS_ADVICE, Finding
 from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import OneBit
@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary.roles import (
     SITE,
     find_site_axis,
     get_partition,
+    has_ensemble,
     has_population,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -39,6 +40,7 @@ def check_partition(scheme: Scheme) -> Iterator[Finding]:
             expected="`replicas over` an axis, whose members are the sites",
             help=advice,
             depends_on=(("mesh",), ("replicas",)),
+            is_unbuilt=has_population(scheme) or has_ensemble(scheme),
         )
 
 
@@ -81,6 +83,8 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
     }
     per_site_arguments = [name for name, value in strings.items() if SITE in value]
     if not isinstance(get_partition(scheme), Files):
+        can_split = hasattr(data, "partition")
+        advice = "add it to `data`" if can_split else USE_ARRAYS_ADVICE
         for name in per_site_arguments:
             yield Finding(
                 "D148",
@@ -88,7 +92,8 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
                 "data is not partitioned by file",
                 ("data", name),
                 expected="`partition = files`",
-                help="add it to `data`, or remove the placeholder",
+                help=f"{advice}, or remove the placeholder",
+                is_unbuilt=not can_split,
             )
     elif not per_site_arguments:
         advice = "use `data table` or `data arrays`, which read from files"

@@ -143,6 +143,7 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
                 expected="`keep`, the default",
                 help=f"remove `state`, or remove {STREAMING_ARGUMENTS}",
                 labels=((streaming_path, "streaming here"),),
+                is_unbuilt=True,
             )
         others = (segment for segment in loose_segments if segment.axis != phase.axis)
         if loose := next(others, None):
@@ -156,6 +157,7 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
                 help=f"remove {STREAMING_ARGUMENTS}, or make `{loose.axis}` "
                 "synchronous",
                 labels=(loose.label,),
+                is_unbuilt=True,
             )
 
 

@@ -11,6 +11,7 @@ from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.data import Arrays, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.roles import has_ensemble
 from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Scheme
 from diamond.dsl.vocabulary.sums import (
     Components,
@@ -72,8 +73,17 @@ def check_sums(scheme: Scheme) -> Iterator[Finding]:
     """Rejects whatever has no meaning for the scheme's model, which learns by sums."""
     name = term_name(scheme.model)
     for path, reason, advice in _iter_meaningless(scheme):
-        message = f"`{path[-1]}` has no meaning for `{name}`: {reason}"
-        yield Finding("D178", message, path, help=advice, depends_on=(("model",),))
+        is_ensemble = path == ("parallelism",) and has_ensemble(scheme)
+        is_unbuilt = is_ensemble or path[-1] in ("keep", "metrics", "pretrained")
+        claim = "cannot be used with" if is_unbuilt else "has no meaning for"
+        yield Finding(
+            "D178",
+            f"`{path[-1]}` {claim} `{name}`: {reason}",
+            path,
+            help=advice,
+            depends_on=(("model",),),
+            is_unbuilt=is_unbuilt,
+        )
     data = scheme.data
     has_pairs = isinstance(data, Table) and len(data.categories) == 2
     if isinstance(data, Text | Images):

@@ -243,6 +243,7 @@ def _report_clip_conflict(phase: ClausePhase, reason: str, alternative: str) -> 
         expected=f"`{alternative}` over `{phase.axis}`",
         help=f"remove `clip`, or use `{alternative}`",
         labels=(phase.label,),
+        is_unbuilt=isinstance(phase.term, ParameterServer),
     )
 
 
@@ -267,6 +268,7 @@ def check_server_optimizer(scheme: Scheme) -> Iterator[Finding]:
             expected="an elementwise optimizer, such as `adamw`",
             help="use another optimizer, or `allreduce`",
             labels=((phase.path, f"`{phase.axis}` has a server here"),),
+            is_unbuilt=True,
         )
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.diagnostics.render import render_all
-from diamond.dsl.load import load_scheme
+from diamond.dsl.diagnostics.render import render_all, to_json
+from diamond.dsl.load import load_scheme, load_text
 from tests.dsl.unbuilt import without
 
 BROKEN = Path(__file__).parent.parent / "broken"
@@ -78,3 +78,37 @@ def test_no_file(
 
 def test_there_are_a_hundred_broken_files() -> None:
     assert len(FILES) >= 100
+
+
+def test_the_goldens_that_are_not_built_yet_are_those_listed(golden: Golden) -> None:
+    lines = []
+    for path in sorted(BROKEN.glob("*.txt")):
+        for text in path.read_text().split("\n\n"):
+            title = text.partition("\n")[0]
+            if "is not built yet" in text:
+                assert title.endswith("is not built yet") and "no meaning" not in text
+                assert "help: " in text or "^ expected " in text
+                lines.append(f"{path.stem} {title[6:10]}\n")
+    assert len(lines) > 30
+    golden(BROKEN / "not_built_yet.list", "".join(lines))
+
+
+DATA = 'model transformer { }\ndata text { files = "a.txt"; '
+
+
+@pytest.mark.parametrize(
+    ("text", "is_unbuilt"),
+    [
+        (DATA + "partition = files }", True),
+        (DATA.replace("a.txt", "{site}.txt") + "}", True),
+        (DATA + "colour = 3 }", False),
+        ("model linear { }\ntrain { keep = best }", True),
+        ("model linear { }\ntrain { clip = 1.0 }", False),
+    ],
+)
+def test_json_tells_not_yet_from_never(text: str, is_unbuilt: bool) -> None:
+    with pytest.raises(SchemeError) as refusal:
+        load_text(text)
+    [error] = refusal.value.diagnostics
+    assert to_json(error, None)["is_unbuilt"] is is_unbuilt
+    assert ("is not built yet" in str(refusal.value)) is is_unbuilt

@@ -103,6 +103,7 @@ def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:
                 expected="`features` with `zero`, `tensor` and replicas",
                 help=f"use `zero` or replicas over `{token_axis.name}`",
                 labels=((("parallelism", token_axis.name), f"`{name}` here"),),
+                is_unbuilt=True,
             )
 
 

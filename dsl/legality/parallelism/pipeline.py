@@ -48,6 +48,7 @@ def report_uneven_blocks(
         expected=suggest_multiple(num_blocks, num_chunks),
         help=advice,
         labels=(*labels, label_size(axis, "stages")),
+        is_unbuilt=num_blocks > num_chunks,
     )
 
 
@@ -155,4 +156,5 @@ def report_stage_conflict(
         expected=alternative,
         help=f"use {alternative}",
         labels=((("parallelism", axis.name), "the pipeline"),),
+        is_unbuilt=True,
     )

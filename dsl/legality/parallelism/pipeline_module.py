@@ -171,4 +171,5 @@ def _report_bad_module(
 ) -> Finding:
     """Returns an error about user-defined code, located at the pipeline strategy."""
     path: SchemePath = ("parallelism", axis.name)
-    return Finding(code, message, path, expected, advice, (label_size(axis, "stages"),))
+    labels = (label_size(axis, "stages"),)
+    return Finding(code, message, path, expected, advice, labels, is_unbuilt=True)

@@ -11,6 +11,8 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.vary import Domain, Range
 
+USE_SWEEP = "try its values with `diamondc sweep` and no population"
+
 
 def check_numbers(scheme: Scheme) -> Iterator[Finding]:
     """Requires ranges of numbers in which the members of one program can differ."""
@@ -35,19 +37,18 @@ def check_numbers(scheme: Scheme) -> Iterator[Finding]:
                     help=help,
                     labels=((("parallelism", axis.name), "the population"),),
                     depends_on=(("train", "optimizer"),),
+                    is_unbuilt=help == USE_SWEEP,
                 )
 
 
 def _find_obstacle(scheme: Scheme, domain: Domain) -> tuple[str, str] | None:
     """Returns why a population cannot take `domain`, and what to do about it."""
-    sweep = "try its values with `diamondc sweep` and no population"
     if not domain.path.startswith(OPTIMIZER_PATH):
-        return "members share one program, and differ only in the optimizer", sweep
+        return "members share one program, and differ only in the optimizer", USE_SWEEP
     if not can_vary_in_state(scheme, domain.path):
-        return _explain_constant(scheme.train.optimizer, domain.path) or (
-            "it is not a real number that the optimizer reads at every step",
-            sweep,
-        )
+        constant = _explain_constant(scheme.train.optimizer, domain.path)
+        reason = "it is not a real number that the optimizer reads at every step"
+        return constant or (reason, USE_SWEEP)
     if not isinstance(domain, Range):
         return "it moves numbers by small steps", "write a range, `LOW .. HIGH`"
     return None

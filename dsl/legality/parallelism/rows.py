@@ -29,6 +29,7 @@ def check_rows(scheme: Scheme) -> Iterator[Finding]:
                 path,
                 help=advice,
                 labels=((here, "`rows` here"),),
+                is_unbuilt=path != ("policy",),
             )
         model = scheme.model
         if isinstance(model, Clicks) and model.rows % axis.size:

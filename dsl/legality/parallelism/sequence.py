@@ -127,4 +127,5 @@ def check_window(scheme: Scheme) -> Iterator[Finding]:
                 ("model", "window"),
                 help="use `method = all_to_all`",
                 labels=((("parallelism", axis.name), "the ring"),),
+                is_unbuilt=True,
             )

@@ -15,7 +15,14 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import iter_phases, sort_replicas
-from diamond.dsl.vocabulary.models import Clicks, Mlp, Model, Transformer
+from diamond.dsl.vocabulary.models import (
+    Clicks,
+    ConvNet,
+    Mlp,
+    Model,
+    ResNet,
+    Transformer,
+)
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS, NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import (
     Expert,
@@ -47,6 +54,7 @@ def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
                 help="merge the two axes in `mesh`, or use a different strategy for "
                 "one of them",
                 labels=((("parallelism", first_axis), "first used here"),),
+                is_unbuilt=True,
             )
 
 
@@ -86,6 +94,7 @@ class SupportedModels(NamedTuple):
         advice: Template for the suggested fix, in which `{}` is the axis name.
         applies_at_size_one: Whether the restriction also holds on an axis of size 1,
             because the strategy changes the model's layers.
+        unbuilt: Classes of the models for which the strategy only lacks support.
     """
 
     strategy: type[object]
@@ -95,12 +104,14 @@ class SupportedModels(NamedTuple):
     expected: str
     advice: str
     applies_at_size_one: bool = False
+    unbuilt: tuple[type, ...] = ()
 
 
 SUPPORTED_MODELS = (
     SupportedModels(
         strategy=Tensor,
         models=(Transformer, Mlp),
+        unbuilt=(ConvNet, ResNet, Clicks),
         code="D092",
         reason="shards layers, which `{}` does not support",
         expected="model `transformer` or `mlp`",
@@ -110,8 +121,9 @@ SUPPORTED_MODELS = (
     SupportedModels(
         strategy=Pipeline,
         models=(Transformer,),
+        unbuilt=(Mlp, ConvNet, ResNet, Clicks),
         code="D100",
-        reason="splits a model into blocks, but `{}` has none",
+        reason="splits a model into equal blocks, but `{}` has none",
         expected="model `transformer`",
         advice=USE_ZERO_ADVICE,
     ),
@@ -127,6 +139,7 @@ SUPPORTED_MODELS = (
     SupportedModels(
         strategy=Features,
         models=(Mlp,),
+        unbuilt=(ConvNet, ResNet, Clicks),
         code="D115",
         reason="splits the columns of the data, which `{}` does not support",
         expected="model `mlp`, whose first layer takes all columns of an example",
@@ -163,6 +176,7 @@ def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
                 expected=support.expected,
                 help=support.advice.format(axis.name),
                 labels=((("model",), "the model"),),
+                is_unbuilt=isinstance(scheme.model, support.unbuilt),
             )
 
 
@@ -227,6 +241,7 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 expected="an elementwise optimizer, such as `adamw`",
                 help="use another optimizer, or replicas instead of shards",
                 labels=((("parallelism", axis.name), f"`{name}` here"),),
+                is_unbuilt=True,
             )
 
 
@@ -247,4 +262,5 @@ def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
                 expected=alternative,
                 help=f"use {alternative}, or replicas over `{axis.name}`",
                 labels=((("parallelism", axis.name), "each replica is sharded here"),),
+                is_unbuilt=True,
             )

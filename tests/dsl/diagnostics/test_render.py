@@ -169,6 +169,7 @@ def test_json():
     assert data == {
         "code": "D011",
         "severity": "error",
+        "is_unbuilt": False,
         "message": "`{` is never closed",
         "file": "a.diamond",
         "span": {
