@@ -64,9 +64,9 @@ def test_ten_steps_are_those_of_the_equations() -> None:
         mesh, reference = _pair(_scheme())
         rows = mesh.trainer.certify().rows
         assert {row.axis for row in rows} == {"seat", "host"}
-        assert {row.elements for row in rows} == {mesh.engine.plan.num_parameters}
+        assert {row.elements for row in rows} == {mesh.trainer.plan.num_parameters}
         batches = [images_at(step) for step in range(10)]
-        pair = Pair(mesh.engine, reference.engine)
+        pair = Pair(mesh.trainer, reference.trainer)
         labels = [reference.teacher_logits(batch) for batch in batches]
         for batch, label in zip(batches, labels, strict=True):
             np.testing.assert_allclose(mesh.teacher_logits(batch), label, rtol=1e-12)
