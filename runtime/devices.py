@@ -58,6 +58,31 @@ def borrow_fp64(is_needed: bool) -> Iterator[None]:
         jax.config.update("jax_enable_x64", False)
 
 
+def set_precision(precision: str, platform: str | None = None) -> None:
+    """Sets JAX's global flags for a precision, by default on JAX's own platform."""
+    import jax
+
+    from diamond.compiler.compat import use_fp32_products
+
+    if precision == "fp64":
+        jax.config.update("jax_enable_x64", True)
+    use_fp32_products(platform or jax.default_backend(), precision)
+
+
+@contextlib.contextmanager
+def keep_precision() -> Iterator[None]:
+    """Restores the flags of `set_precision`, which opening a session calls."""
+    import jax
+
+    names = ("jax_enable_x64", "jax_default_matmul_precision")
+    before = {name: jax.config.values[name] for name in names}
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            jax.config.update(name, value)
+
+
 def prepare_devices(
     num_devices: int,
     *,
@@ -106,16 +131,12 @@ def prepare_devices(
     keep_memory()
     import jax
 
-    from diamond.compiler.compat import use_fp32_products
-
     if force_virtual:
         jax.config.update("jax_platforms", "cpu")
     visible_ids = os.environ.get(LOCAL_DEVICES_ENV)
     if visible_ids and num_processes == 1:
         # With several processes, `jax.distributed.initialize` does this.
         restrict_gpus(visible_ids)
-    if precision == "fp64":
-        jax.config.update("jax_enable_x64", True)
     try:
         devices = jax.devices("cpu" if on_cpu else None)
     except (RuntimeError, AssertionError) as error:
@@ -126,7 +147,7 @@ def prepare_devices(
         raise SetupError(f"JAX found no device{setting}{reason}") from error
 
     platform = devices[0].platform
-    use_fp32_products(platform, precision)
+    set_precision(precision, platform)
     if platform == "cpu":
         num_local = num_virtual
     # On a TPU pod, JAX lists the devices of all hosts even if this process is alone.

@@ -55,6 +55,10 @@ class DataError(RunError, ValueError):
     """The dataset is unreadable or has changed since the run started."""
 
 
+class _OutOfMemoryError(RunError, MemoryError):
+    """Explains an error of memory, and is still one for `is_out_of_memory`."""
+
+
 class UncertifiedError(Failure):
     """The compiled collectives differ from the planned ones, a bug in Diamond."""
 
@@ -167,7 +171,7 @@ def explain_out_of_memory(get_plan: "Callable[[], Plan]") -> Iterator[None]:
         ]
         for usage in get_plan().memory:
             lines.append(f"  {usage.name}: {format_bytes(usage.bytes)}")
-        raise RunError("\n".join(lines)) from error
+        raise _OutOfMemoryError("\n".join(lines)) from error
 
 
 @contextlib.contextmanager

@@ -194,6 +194,23 @@ def test_a_member_with_an_infinite_moment_is_not_the_best() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("engine", ["mesh", "reference"])
+def test_a_metric_from_python_ranks_the_members(engine, tmp_path) -> None:
+    scores = []
+
+    def spread(outputs, batch):
+        # As a precision without positives, it has no value before training.
+        scores.append(float(outputs.std()) if len(scores) >= 4 else np.nan)
+        return scores[-1]
+
+    scheme = _scheme("parallelism.member.metric=spread")
+    result = diamond.run(scheme, tmp_path, engine=engine, metrics={"spread": spread})
+    assert len(set(scores[-4:])) == 4
+    assert result.metrics["spread"] == max(scores[-4:])
+    assert result.member == np.argmax(scores[-4:])
+
+
+@pytest.mark.slow
 def test_the_run_stops_when_all_have_diverged(tmp_path) -> None:
     scheme = _scheme(text=TEXT.replace("1e-3 .. 1.0", "1e30 .. 1e38"))
     with pytest.raises(RunError, match="finite"):

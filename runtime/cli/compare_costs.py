@@ -127,16 +127,13 @@ def _plan_variant(
     scheme, source_map = variant.load(overrides, link)
     check_support(scheme, "compare", InvalidSchemeError)
 
-    import jax
-
     from diamond.compiler.program.estimates import add_work
+    from diamond.runtime.devices import keep_precision
     from diamond.runtime.planning.calibration import find_machine
     from diamond.runtime.training.session import open_session
 
-    # The flag is global, and a previously planned scheme may have enabled it.
-    jax.config.update("jax_enable_x64", scheme.train.precision == "fp64")
-    session = open_session(scheme, Path(variant.file).parent, engine=None)
-    with source_map.locate_errors():
+    with keep_precision(), source_map.locate_errors():
+        session = open_session(scheme, Path(variant.file).parent, engine=None)
         plan = session.estimate_activations()
         if (machine := find_machine(session.scheme, print_note)) is not None:
             shapes, is_on_cpu = session.data.example_shapes(), machine.platform == "cpu"

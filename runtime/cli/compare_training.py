@@ -23,8 +23,8 @@ from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.identity import hash_plugins
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.comparison.measures import Entry, Measures, measure_entries
-from diamond.runtime.comparison.trials import Candidate, Trainer, use_precision
-from diamond.runtime.devices import prepare_devices
+from diamond.runtime.comparison.trials import Candidate, Trainer
+from diamond.runtime.devices import keep_precision, prepare_devices, set_precision
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.planning.calibration import find_machine
 from diamond.runtime.storage.files import find_cache_directory
@@ -107,7 +107,8 @@ def compare_training(
         )
     for entry in entries:
         for setting, candidate in entry.candidates.items():
-            with use_precision(candidate.scheme):
+            with keep_precision():
+                set_precision(candidate.scheme.train.precision)
                 machine = find_machine(candidate.scheme, trainer.note)
             assert machine is not None
             entry.machines[setting] = machine

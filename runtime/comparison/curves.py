@@ -5,17 +5,16 @@ run` logs with the same seed, but nothing is written: there is no run directory,
 no checkpoint to roll back to and no early stopping.
 """
 
+import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 
-from diamond.compiler.program.program import Program
-from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import (
     Gradiveq,
@@ -28,17 +27,18 @@ from diamond.dsl.vocabulary import (
     Ternary,
 )
 from diamond.dsl.vocabulary.redundancy import Redundancy
-from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import no_log
-from diamond.runtime.data.prefetch import Prefetcher
 from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.failures import InvalidSchemeError, explain_out_of_memory
+from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.training import preflight
+from diamond.runtime.training.engine import iter_steps
 from diamond.runtime.training.loading import load_data
 from diamond.runtime.training.session import Session
+from diamond.runtime.training.stack import open_engine
+from diamond.runtime.training.trial import Outcome, share_program
+from diamond.runtime.training.trial import Point as Point
 
-Point = tuple[int, float]
 # Returns the held-out value after a step. It is valid until the next step.
 Judge = Callable[[], float]
 # Their noise comes from `train.seed`, which is a constant of the compiled step.
@@ -88,39 +88,60 @@ NO_TARGET = Target(-math.inf)
 SPACING = Spacing()
 
 
-def iter_curve(
-    session: Session,
-    seed: int,
-    root: Path,
-    target: Target = NO_TARGET,
-    spacing: Spacing = SPACING,
-) -> Iterator[Point]:
-    """Trains until the target, a non-finite value or `train.steps`, and yields points.
+@dataclass(frozen=True)
+class ToTarget:
+    """Trains a trial until the target, a non-finite value or its last step.
+
+    Attributes:
+        target: By default, the loss is followed to the last step.
+        spacing: When to evaluate.
+        steps: The last step, by default that of the scheme.
+        report: Receives each point.
+    """
+
+    target: Target = NO_TARGET
+    spacing: Spacing = SPACING
+    steps: int | None = None
+    report: Callable[[int, float], None] = lambda step, value: None
+
+    def __call__(self, session: Session) -> Outcome:
+        """Returns the curve, or raises as `check_measurable` does."""
+        check_measurable(session, self.target)
+        train, engine = session.scheme.train, open_engine(session)
+        held_out = session.data.held_out()
+
+        def judge(state: Any) -> float:
+            metrics = engine.evaluate(state, held_out).overall
+            # Other metrics can stay finite when the loss has overflowed.
+            is_finite = math.isfinite(metrics["loss"])
+            return float(metrics[self.target.metric]) if is_finite else math.nan
+
+        points: list[Point] = []
+        state = engine.init(jax.random.key(train.seed))
+        steps = iter_steps(engine, session.data, state, self.steps or train.steps)
+        with contextlib.closing(steps):
+            judges = (partial(judge, step.state) for step in steps)
+            for point in follow(judges, self.target, self.spacing):
+                points.append(point)
+                self.report(*point)
+        return Outcome(
+            "finished" if math.isfinite(points[-1][1]) else "diverged", points
+        )
+
+
+def reseed(session: Session, seed: int, root: Path) -> Session:
+    """Returns a session of the scheme's own data in `root`, with another `train.seed`.
 
     The seed decides the weights, the order of the data and the noise of exchanges. All
     seeds share the session's compiled program unless its exchanges have such noise.
-
-    Args:
-        session: From `open_session`, with the mesh engine and the scheme's own data.
-        seed: Takes the place of `train.seed`.
-        root: The directory that the session was opened with.
-        target: By default, the loss is followed to the last step.
-        spacing: When to evaluate.
-
-    Raises:
-        InvalidSchemeError: As for `check_measurable`.
-        RunError: If memory runs out or the data becomes unreadable.
     """
-    check_measurable(session, target)
-    seeded = session
-    if seed != session.scheme.train.seed:
-        scheme = replace(session.scheme, train=replace(session.scheme.train, seed=seed))
-        data, _ = load_data(scheme, root, None, session.peers, no_log)
-        seeded = replace(session, scheme=scheme, data=data)
-    with explain_out_of_memory(lambda: session.plan):
-        program = (seeded if has_seeded_exchanges(session.scheme) else session).program
-        judges = _iter_judges(program, seeded.data, seed, target.metric)
-        yield from follow(judges, target, spacing)
+    if seed == session.scheme.train.seed:
+        return session
+    scheme = replace(session.scheme, train=replace(session.scheme.train, seed=seed))
+    data, _ = load_data(scheme, root, None, session.peers, no_log)
+    if has_seeded_exchanges(scheme):
+        return replace(session, scheme=scheme, data=data)
+    return share_program(session, scheme=scheme, data=data)
 
 
 def check_measurable(session: Session, target: Target) -> None:
@@ -154,24 +175,6 @@ def has_seeded_exchanges(scheme: Scheme) -> bool:
         return isinstance(value, tuple) and any(map(is_seeded, value))
 
     return is_seeded((scheme.replicas, scheme.parallelism))
-
-
-def _iter_judges(
-    program: Program, data: Dataset, seed: int, metric: str
-) -> Iterator[Judge]:
-    """Takes a step whenever it is advanced."""
-    held_out = data.held_out()
-
-    def judge(state: State) -> float:
-        metrics = program.evaluate(state, held_out)
-        # Other metrics can stay finite when the loss has overflowed.
-        return float(metrics[metric]) if math.isfinite(metrics["loss"]) else math.nan
-
-    state = program.init(jax.random.key(seed))
-    with Prefetcher(data.batch_at, 0, program.scheme.train.steps) as batches:
-        for batch in batches:
-            state, _ = program.step(state, batch)
-            yield partial(judge, state)
 
 
 def follow(

@@ -20,13 +20,16 @@ from diamond.runtime.training.session import Session
 MAX_HASHED_BYTES = 2**30
 
 
-def hash_training(session: Session, root: Path, code: str = "") -> str:
+def hash_training(
+    session: Session, root: Path, code: str = "", held_out: str = ""
+) -> str:
     """Returns a digest of the settings, data, weights and libraries, but not the seed.
 
     Args:
         session: What is trained.
         root: The directory that it was opened with.
         code: A digest of the user's Python files.
+        held_out: The result of `hash_held_out`, if the caller has it already.
     """
     train, fingerprint = session.scheme.train, session.data.fingerprint
     run = describe_run(session.scheme, "mesh", fingerprint.digests, session.user_parts)
@@ -39,7 +42,12 @@ def hash_training(session: Session, root: Path, code: str = "") -> str:
     parts = [
         *(run["fields"], run["versions"], jax.default_backend()),
         *(train.steps, train.accumulate, repr(train.metrics)),
-        *(fingerprint.checksums, hash_held_out(session), hash_files(files), code),
+        *(
+            fingerprint.checksums,
+            held_out or hash_held_out(session),
+            hash_files(files),
+            code,
+        ),
     ]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
 

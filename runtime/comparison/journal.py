@@ -9,7 +9,7 @@ import contextlib
 import json
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -70,9 +70,14 @@ class Journal:
 
     def put(self, key: Key, value: Any) -> None:
         """Keeps a JSON value. It is on the disk when this returns."""
+        self.put_all({key: value})
+
+    def put_all(self, values: Mapping[Key, Any]) -> None:
+        """Like `put` for each item, but waits for the disk once."""
+        lines = (json.dumps([*key, value]) + "\n" for key, value in values.items())
         with self._lock:
-            self._values[key] = value
-            self._write(json.dumps([*key, value]).encode() + b"\n")
+            self._values |= values
+            self._write("".join(lines).encode())
 
     def prepare(self) -> Path | None:
         """Creates and returns the file that will receive values, if any can."""

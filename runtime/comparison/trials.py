@@ -7,31 +7,31 @@ candidate with one seed, until the target or `train.steps`.
 import contextlib
 import math
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
 import jax
 
-from diamond.compiler.compat import use_fp32_products
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimates import add_work
 from diamond.dsl.vocabulary import AllReduce, NoCompression, Replicas, Scheme, Zero
 from diamond.dsl.vocabulary.phases import list_phases
-from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.comparison.curves import (
     SPACING,
     Point,
     Target,
+    ToTarget,
     check_measurable,
     count_steps_to,
-    iter_curve,
+    reseed,
 )
 from diamond.runtime.comparison.identity import hash_held_out, hash_training
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.devices import keep_precision
 from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.trial import run_trial
 
 PROGRESS_SECONDS = 10
 
@@ -114,15 +114,15 @@ class Trainer:
         Raises:
             Failure: As for `open_session` and `check_measurable`.
         """
-        with use_precision(scheme):
+        with keep_precision():
             session = open_session(scheme, root, note=self.note)
             check_measurable(session, self.target)
             shapes = session.data.example_shapes()
             is_here = scheme.device in (None, "measured")
             is_on_cpu = is_here and jax.default_backend() == "cpu"
             plan = add_work(session.plan, session.task, shapes, is_on_cpu=is_on_cpu)
-            digest = hash_training(session, root, self.code)
             held_out = hash_held_out(session)
+            digest = hash_training(session, root, self.code, held_out)
         return Candidate(label, session.scheme, root, plan, digest, held_out)
 
     def run(self, candidate: Candidate, seed: int) -> Trial:
@@ -148,20 +148,22 @@ class Trainer:
         return trial
 
     def _train(self, candidate: Candidate, seed: int, name: str) -> list[Point]:
-        scheme, root = candidate.scheme, candidate.root
-        points, noted = [], time.monotonic()
-        with use_precision(scheme):
+        root, noted = candidate.root, time.monotonic()
+
+        def open_trial() -> Session:
             if self._latest is None or self._latest[0] != candidate.digest:
                 self._latest = None
-                self._latest = candidate.digest, open_session(scheme, root)
-            for step, value in iter_curve(self._latest[1], seed, root, self.target):
-                points.append((step, value))
-                if time.monotonic() - noted > PROGRESS_SECONDS:
-                    self.note(
-                        f"{name}: step {step:,}: {self.target.metric} {value:.4g}"
-                    )
-                    noted = time.monotonic()
-        return points
+                self._latest = candidate.digest, open_session(candidate.scheme, root)
+            return reseed(self._latest[1], seed, root)
+
+        def report(step: int, value: float) -> None:
+            nonlocal noted
+            if time.monotonic() - noted > PROGRESS_SECONDS:
+                self.note(f"{name}: step {step:,}: {self.target.metric} {value:.4g}")
+                noted = time.monotonic()
+
+        outcome = run_trial(open_trial, ToTarget(self.target, report=report))
+        return outcome.require_points(name)
 
 
 def _read_points(value: object) -> list[Point]:
@@ -171,21 +173,6 @@ def _read_points(value: object) -> list[Point]:
             points = [(int(step), float(x)) for step, x in value]
             return points if all(step > 0 for step, _ in points) else []
     return []
-
-
-@contextlib.contextmanager
-def use_precision(scheme: Scheme) -> Iterator[None]:
-    """Sets JAX's global flags as a run of the scheme would, and then restores them."""
-    names = ("jax_enable_x64", "jax_default_matmul_precision")
-    before = {name: jax.config.values[name] for name in names}
-    try:
-        if scheme.train.precision == "fp64" or learns_by_sums(scheme.model):
-            jax.config.update("jax_enable_x64", True)
-        use_fp32_products(jax.default_backend(), scheme.train.precision)
-        yield
-    finally:
-        for name, value in before.items():
-            jax.config.update(name, value)
 
 
 def make_synchronous(scheme: Scheme) -> Scheme:

@@ -71,6 +71,9 @@ class Progress:
     def note(self, text: str) -> None:
         """Called with a message for the user, possibly from another thread."""
 
+    def report_signal(self, number: int) -> None:
+        """Called, possibly from another thread, when a signal asks the run to stop."""
+
     def stop(self) -> None:
         """Called when training ends for any reason. Must be idempotent."""
 

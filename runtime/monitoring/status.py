@@ -11,15 +11,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
+from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.monitoring.member_status import MemberStatus, read_members
 from diamond.runtime.storage import files
 from diamond.runtime.storage.lock import RESTART_LOCK, find_owner
-from diamond.runtime.storage.run_layout import RUN_INFO_FILE, RunDirectory
+from diamond.runtime.storage.run_layout import (
+    JOURNAL_FILE,
+    RUN_INFO_FILE,
+    TRIAL_PREFIX,
+    RunDirectory,
+)
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.training.evaluations import should_stop_early
 from diamond.runtime.training.metrics import (
@@ -43,7 +50,8 @@ class RunStatus:
         run: Path of the run directory.
         scheme: Name of the training configuration.
         state: `"training"`, `"finished"`, `"finished early"` (by early stopping),
-            `"restarting"` (by `diamondc launch`, after a failure) or `"stopped"`.
+            `"restarting"` (by `diamondc launch`, after a failure) or `"stopped"`. A
+            trial of a sweep may also be `"pruned"`, `"diverged"` or `"failed"`.
         step: Highest step that was logged or saved.
         steps: Planned length of the run.
         loss: Latest training loss. Also None if it was not finite.
@@ -107,7 +115,9 @@ def read_status(run_dir: Path) -> RunStatus:
     step = max([reported_step, *saved_steps, *(record["step"] for record in records)])
     stop_rule = _read_stop_rule(info)
     # A run may fail after it has logged its last step, so only a checkpoint ends it.
-    is_saved = step in saved_steps
+    # A sweep deletes those of a trial that has ended.
+    verdict = None if saved_steps else _read_verdict(run_dir)
+    is_saved = step in saved_steps or verdict == "finished"
     if find_converged_step(records) == step:
         total_steps = step
     if owner:
@@ -116,6 +126,8 @@ def read_status(run_dir: Path) -> RunStatus:
         state = "finished"
     elif is_saved and stop_rule and should_stop_early(evaluations, stop_rule):
         state = "finished early"
+    elif verdict in ("pruned", "diverged", "failed"):
+        state = verdict
     else:
         # Between two attempts only the supervisor's lock is held.
         state = "restarting" if supervisor else "stopped"
@@ -140,6 +152,17 @@ def read_status(run_dir: Path) -> RunStatus:
         process=owner,
         members=members,
     )
+
+
+def _read_verdict(run_dir: Path) -> Any:
+    """Returns the status that a sweep has given the run, if it is one of its trials."""
+    path = run_dir.resolve()
+    with contextlib.suppress(SetupError, ValueError, TypeError, KeyError):
+        if path.name.startswith(TRIAL_PREFIX):
+            number = int(path.name.removeprefix(TRIAL_PREFIX))
+            journal = Journal([path.parent / JOURNAL_FILE], lambda text: None)
+            return journal.get(("trial", number))["status"]
+    return None
 
 
 def _read_saved_length(run: RunDirectory, step: int) -> int | None:

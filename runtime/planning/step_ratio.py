@@ -6,30 +6,27 @@ compiles the model once for all exchanges. For a small model that is the faster 
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
-
-import jax
 
 from diamond.dsl.vocabulary import Ema, Replicas, Scheme
 from diamond.dsl.vocabulary.roles import get_partition
 from diamond.runtime.comparison.curves import (
     NO_TARGET,
-    Judge,
     Point,
     Spacing,
     Target,
-    check_measurable,
+    ToTarget,
     count_steps_to,
-    follow,
 )
+from diamond.runtime.data import Batch, LocalDataset
+from diamond.runtime.data.dataset import ALL_ROWS
 from diamond.runtime.failures import RunError
 from diamond.runtime.planning.priors_table import MAX_RATIO
-from diamond.runtime.reference.state import ReferenceState
-from diamond.runtime.training.session import open_session
+from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.trial import run_trial
 
 # At a constant rate the loss jitters by as much as many steps gain. A short average of
 # the parameters removes that, as the decay at the end of a real run would.
@@ -63,8 +60,8 @@ def find_goal(baseline: Scheme, root: Path, seed: int) -> Goal:
     """
     steps = baseline.train.steps
     gap = math.ceil(steps / NUM_EVALUATIONS)
-    judges = _iter_judges(baseline, root, seed, steps)
-    points = list(follow(judges, NO_TARGET, Spacing(gap, gap, gap, gap, False)))
+    until = ToTarget(NO_TARGET, Spacing(gap, gap, gap, gap, False), steps)
+    points = _train(baseline, root, seed, until)
     goal = choose_goal(points)
     if goal is None:
         raise RunError(
@@ -96,30 +93,26 @@ def choose_goal(points: Sequence[Point]) -> Goal | None:
 
 def measure_ratio(scheme: Scheme, root: Path, seed: int, goal: Goal) -> float:
     """Returns a scheme's steps to the goal's loss over the goal's, or infinity."""
-    judges = _iter_judges(scheme, root, seed, MAX_RATIO * goal.steps)
     spacing = Spacing(first=math.ceil(goal.steps / 2), least=0.04)
-    points = list(follow(judges, Target(goal.loss), spacing))
+    until = ToTarget(Target(goal.loss), spacing, MAX_RATIO * goal.steps)
+    points = _train(scheme, root, seed, until)
     return count_steps_to(goal.loss, points) / goal.steps
 
 
-def _iter_judges(scheme: Scheme, root: Path, seed: int, steps: int) -> Iterator[Judge]:
-    """Takes a step whenever it is advanced, `steps` times at most."""
+def _train(scheme: Scheme, root: Path, seed: int, until: ToTarget) -> list[Point]:
     # One length for the baseline and its rivals, so that they share a compiled model.
     longest = MAX_RATIO * scheme.train.steps
     train = replace(scheme.train, seed=seed, steps=longest, average=AVERAGE)
-    session = open_session(replace(scheme, train=train), root, engine="reference")
-    check_measurable(session, NO_TARGET)
-    engine = session.make_reference_engine()
-    most = HELD_OUT_BATCHES * len(next(iter(session.data.batch_at(0).values())))
-    held_out = {
-        name: rows[:: math.ceil(len(rows) / most)]
-        for name, rows in session.data.held_out().items()
-    }
 
-    def judge(state: ReferenceState) -> float:
-        return engine.evaluate(state, held_out)["loss"]
+    def open_trial() -> Session:
+        session = open_session(replace(scheme, train=train), root, engine="reference")
+        return replace(session, data=_FewHeldOut(session.data, ALL_ROWS))
 
-    state = engine.init(jax.random.key(seed))
-    for step in range(steps):
-        state, _ = engine.step(state, session.data.batch_at(step))
-        yield partial(judge, state)
+    return run_trial(open_trial, until).require_points("the small copy")
+
+
+class _FewHeldOut(LocalDataset):
+    def held_out(self) -> Batch:
+        most = HELD_OUT_BATCHES * next(iter(self.example_shapes().values())).shape[0]
+        examples = self.dataset.held_out().items()
+        return {name: x[:: math.ceil(len(x) / most) or 1] for name, x in examples}

@@ -5,47 +5,23 @@ Unlike members side by side, that needs no more devices or memory than one run, 
 trial that ends early leaves its time to the next.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields, replace
-from functools import cached_property
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
-from diamond.compiler.plan import Plan
-from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.varied import can_vary_in_state, find_number
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.tasks.varied import vary_task
 from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.trial import share_program
 
 # A session holds its data as well as its program.
 MAX_KEPT = 4
 NUM_EVALUATIONS = 10
 # Among a checkpoint's settings. It keeps `diamondc run` from resuming such a state.
 NUMBERS_FIELD = "numbers that a sweep keeps in the optimizer"
-
-
-@dataclass(frozen=True, kw_only=True)
-class TrialSession(Session):
-    """A session with a trial's scheme, which trains in the program of another.
-
-    Attributes:
-        shared: The session that has the program.
-        numbers: The values that the program reads from its state, by path.
-    """
-
-    shared: Session
-    numbers: Mapping[str, float]
-
-    @cached_property
-    def plan(self) -> Plan:
-        """The plan of the shared program."""
-        return self.shared.plan
-
-    @cached_property
-    def program(self) -> Program:
-        """The shared program, set to start with the trial's numbers."""
-        return replace(self.shared.program, numbers=self.numbers)
 
 
 class Programs:
@@ -55,7 +31,7 @@ class Programs:
         self._root, self._paths, self._note = root, paths, note
         self._sessions: dict[Scheme, Session] = {}
 
-    def prepare(self, scheme: Scheme) -> TrialSession:
+    def prepare(self, scheme: Scheme) -> Session:
         """Opens a trial's session, unless one that differs only in numbers is open."""
         optimizer = blank = scheme.train.optimizer
         numbers = {}
@@ -77,13 +53,14 @@ class Programs:
 
         train = replace(shared.scheme.train, optimizer=optimizer)
         # `keep` and `stop` depend on the evaluations, so theirs stay as they are.
-        if not (train.evaluate or train.keep or train.stop or shared.passes):
+        # Passes end when the model has converged, which may be long before `steps`.
+        is_unpaced = find_regime(scheme.model).step_reads_all_rows
+        if not (train.evaluate or train.keep or train.stop or is_unpaced):
             train = replace(train, evaluate=-(-train.steps // NUM_EVALUATIONS))
         parts = {NUMBERS_FIELD: ", ".join(numbers)} if numbers else {}
         parts = {**shared.user_parts, **parts}
-        values = {field.name: getattr(shared, field.name) for field in fields(shared)}
-        values |= {"scheme": replace(shared.scheme, train=train), "user_parts": parts}
-        return TrialSession(**values, shared=shared, numbers=numbers)
+        scheme = replace(shared.scheme, train=train)
+        return share_program(shared, numbers, scheme=scheme, user_parts=parts)
 
 
 def _blank_number(call: Call, keywords: Sequence[str]) -> Call:

@@ -1,4 +1,4 @@
-"""Asks optuna which values to try next, and whether a trial is worth finishing.
+"""Asks optuna which values to try next, and decides whether a trial is worth finishing.
 
 optuna stores nothing. Its study is filled from the journal, and each proposal has its
 own seed, so a search that was killed proposes what it would have proposed anyway.
@@ -21,9 +21,12 @@ from diamond.runtime.sweeps.trial import Trial
 
 # So many trials are drawn at random, before the results so far guide the choice.
 NUM_RANDOM = 8
-# So many trials must have reached a step before one is pruned there.
+# So many trials must have come as far as one, before it is pruned.
 NUM_PEERS = 3
 NUM_DRAWS = 20
+# optuna takes a step as the same budget in all trials, so it gets shares of this.
+FULL_LENGTH = 10**9
+_STATES = {"pruned": TrialState.PRUNED, "failed": TrialState.FAIL}
 
 
 class Proposer:
@@ -42,16 +45,26 @@ class Proposer:
         self._study = optuna.create_study(direction="minimize")
         self._tried: list[dict[str, str]] = []
         self._num_trained = 0
+        self._finished: list[dict[int, float]] = []
 
-    def add(self, trial: Trial) -> None:
-        """Learns from a trial that has ended."""
+    def add(self, trial: Trial, length: int) -> None:
+        """Learns from a trial that has ended, and that was to take `length` steps."""
         self._tried.append(trial.values)
         self._num_trained += trial.status != "failed"
-        if trial.status == "pruned":
-            self._study.add_trial(self._freeze(trial, TrialState.PRUNED))
-        else:  # One without a value is the worst, so that its surroundings are shunned.
-            value = math.inf if trial.value is None else self._sign * trial.value
-            self._study.add_trial(self._freeze(trial, TrialState.COMPLETE, value))
+        curve, value = self._scale(trial, length), None
+        if trial.status == "diverged":  # Its surroundings are shunned.
+            curve, value = {}, math.inf
+        elif trial.status == "finished" and trial.value is not None:
+            value = self._sign * trial.value
+            self._finished += [curve] if curve else []
+        frozen = create_trial(
+            state=_STATES.get(trial.status, TrialState.COMPLETE),
+            value=value,
+            params={d.path: _parse(d, trial.values[d.path]) for d in self._domains},
+            distributions=self._space,
+            intermediate_values=curve,
+        )
+        self._study.add_trial(frozen)
 
     def propose(self) -> dict[str, str] | None:
         """Returns values that have not been tried, or None if there are no more."""
@@ -70,20 +83,24 @@ class Proposer:
                 return values
         return next((x for x in self._iter_grid() if x not in self._tried), None)
 
-    def should_prune(self, trial: Trial) -> bool:
-        """Whether a trial's best is worse than the median of finished ones by then."""
-        pruner = optuna.pruners.MedianPruner(NUM_PEERS, n_min_trials=NUM_PEERS)
-        return bool(pruner.prune(self._study, self._freeze(trial, TrialState.RUNNING)))
+    def should_prune(self, trial: Trial, length: int) -> bool:
+        """Whether a trial's best is worse than the median of finished ones by then.
 
-    def _freeze(self, trial: Trial, state: Any, value: float | None = None) -> Any:
-        points = {} if value == math.inf else trial.points
-        return create_trial(
-            state=state,
-            value=value,
-            params={d.path: _parse(d, trial.values[d.path]) for d in self._domains},
-            distributions=self._space,
-            intermediate_values={s: self._sign * x for s, x in sorted(points.items())},
-        )
+        Trials may differ in length, so "then" is the same share of each one's steps.
+        Curves are taken as straight between their points.
+        """
+        curve = self._scale(trial, length)
+        now = max(curve)
+        peers = [
+            np.interp(now, list(other), list(other.values()))
+            for other in self._finished
+            if min(other) <= now <= max(other)
+        ]
+        return len(peers) >= NUM_PEERS and bool(min(curve.values()) > np.median(peers))
+
+    def _scale(self, trial: Trial, length: int) -> dict[int, float]:
+        points = sorted(trial.points.items())
+        return {step * FULL_LENGTH // length: self._sign * x for step, x in points}
 
     def _iter_grid(self) -> Iterator[dict[str, str]]:
         # No more values of a range can be needed than there have been trials.

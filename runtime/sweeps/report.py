@@ -102,6 +102,7 @@ def search_to_json(
             "number": trial.number,
             "value": trial.value,
             "values": trial.values,
+            "numbers": trial.numbers,
             "overrides": _list_overrides(search, trial),
             "command": format_command(search, trial, plugins),
             "run": str(search.find_run(trial)),
@@ -115,5 +116,5 @@ def search_to_json(
         "directory": str(search.directory),
         "picture": picture and str(picture),
         "best": best,
-        "trials": [trial.to_json() for trial in search.trials],
+        "trials": [t.to_json() | {"numbers": t.numbers} for t in search.trials],
     }

@@ -24,17 +24,17 @@ from diamond.dsl.vocabulary.vary import Choice, Domain
 from diamond.runtime.comparison.curves import Target, check_measurable
 from diamond.runtime.comparison.identity import hash_files, hash_held_out, hash_training
 from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.comparison.trials import use_precision
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.devices import keep_precision
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.monitoring.status import read_run_info
+from diamond.runtime.storage.run_layout import JOURNAL_FILE, TRIAL_PREFIX, RunDirectory
 from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.trial import Trial, read_trial
 
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.proposals import Proposer
 
-JOURNAL = "journal.jsonl"
 # So many trials in a row may fail. They cost little, and do not count as trials.
 MAX_FAILURES = 50
 
@@ -54,9 +54,9 @@ class Subject(NamedTuple):
     start: LoadResult
     domains: tuple[Domain, ...]
 
-    def load(self, trial: Trial) -> LoadResult:
+    def load(self, trial: Trial) -> Scheme:
         """Returns a trial's scheme, or raises a `SchemeError`."""
-        return load_source(self.source, (*self.overrides, *trial.overrides))
+        return load_source(self.source, (*self.overrides, *trial.overrides)).scheme
 
 
 class Options(NamedTuple):
@@ -99,11 +99,11 @@ class Search:
 
         root = Path(subject.source.name).parent
         self.programs = Programs(root, [d.path for d in subject.domains], note)
-        with use_precision(scheme), source_map.locate_errors():
+        with keep_precision(), source_map.locate_errors():
             session = self.programs.prepare(scheme)
             check_measurable(session, Target(0, self.metric))
             self.held_out = hash_held_out(session)
-            training = hash_training(session, root, options.code)
+            training = hash_training(session, root, options.code, self.held_out)
         # These decide how a run ends, although not what it computes at a step.
         train = session.scheme.train
         rules = train.seed, train.evaluate, train.keep, train.stop, train.non_finite
@@ -122,7 +122,7 @@ class Search:
     def open_journal(self) -> None:
         """Reads the trials of earlier commands. The directory must be locked."""
         self._journal = Journal(
-            [self.directory / JOURNAL],
+            [self.directory / JOURNAL_FILE],
             self._note,
             command="sweep",
             way_out="name another directory with --out",
@@ -135,11 +135,11 @@ class Search:
             if trial.status == "paused":
                 break
             if self._proposer:
-                self._proposer.add(trial)
+                self._proposer.add(trial, self._find_length(trial))
         with contextlib.suppress(TypeError, ValueError):
             pairs = self._journal.get(("history",))
             self.history = [(float(t), float(x)) for t, x in pairs if t > 0]
-        self._discard_checkpoints()
+        self._discard_checkpoints(self.trials)
 
     @property
     def seconds(self) -> float:
@@ -159,7 +159,7 @@ class Search:
 
     def find_run(self, trial: Trial) -> Path:
         """Returns the run directory of a trial."""
-        return self.directory / f"trial-{trial.number}"
+        return self.directory / f"{TRIAL_PREFIX}{trial.number}"
 
     @property
     def has_work(self) -> bool:
@@ -207,20 +207,27 @@ class Search:
         """Whether a trial lags so far behind the finished ones that it should end."""
         if not (self._proposer and self.options.prunes and trial.points):
             return False
-        return self._proposer.should_prune(trial)
+        return self._proposer.should_prune(trial, self._find_length(trial))
+
+    def _find_length(self, trial: Trial) -> int:
+        """Returns the steps that a trial was to take, which its values may decide."""
+        with contextlib.suppress(SetupError, KeyError, TypeError):
+            return max(int(read_run_info(self.find_run(trial))["steps"]), 1)
+        return max(trial.step, 1)
 
     def keep(self, trial: Trial) -> None:
         """Writes a trial to the journal. Call it once only for one that has ended."""
-        self._journal.put(("trial", trial.number), trial.to_json())
-        self._journal.put(("history",), self.history)
+        key = "trial", trial.number
+        self._journal.put_all({key: trial.to_json(), ("history",): self.history})
         if trial.status != "paused":
             if self._proposer:
-                self._proposer.add(trial)
-            self._discard_checkpoints()
+                self._proposer.add(trial, self._find_length(trial))
+            # The second may have been the best until now.
+            self._discard_checkpoints([trial, *sorted(self.trials, key=self.rank)[:2]])
 
-    def _discard_checkpoints(self) -> None:
+    def _discard_checkpoints(self, trials: Sequence[Trial]) -> None:
         best = self.best
-        for trial in self.trials:
+        for trial in trials:
             if trial.status != "paused" and trial is not best:
                 run = RunDirectory(self.find_run(trial))
                 shutil.rmtree(run.checkpoints, ignore_errors=True)

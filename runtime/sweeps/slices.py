@@ -6,32 +6,21 @@ saves and resumes as it would under `diamondc run`.
 
 import contextlib
 import math
-import signal
 import time
 from collections.abc import Callable, Iterator
 
-from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.comparison.identity import hash_held_out
-from diamond.runtime.comparison.trials import use_precision
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import (
-    DataError,
-    InvalidSchemeError,
-    RunError,
     RunInterruptedError,
-    is_out_of_memory,
 )
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.sweeps.programs import TrialSession
 from diamond.runtime.sweeps.search import Search
-from diamond.runtime.sweeps.trial import Status, Trial
-from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.training.run import run_session
-from diamond.runtime.training.skipped_batches import NonFiniteError
-from diamond.runtime.training.stack import open_engine
-from diamond.runtime.training.stop_requests import PAUSED
+from diamond.runtime.training.session import Session
+from diamond.runtime.training.stop_requests import PausedError
+from diamond.runtime.training.trial import Outcome, Status, run_trial
 
 # Before this share of its steps, a trial with a high rate often looks worse than it is.
 GRACE = 1 / 3
@@ -76,63 +65,43 @@ class Slice(Progress):
     def run(self) -> None:
         """Trains. Whatever is wrong with the trial's values becomes its result."""
         try:
-            self._end(self._train())
-        except _PrunedError:
-            self._end("pruned")
-        except SchemeError as error:
-            first = next(d for d in error.diagnostics if d.severity == "error")
-            self._end("failed", f"{first.code}: {first.message}")
-        except InvalidSchemeError as error:
-            self._end("failed", str(error))
-        except RunError as error:
-            if cause := _find_cause(error, lambda x: isinstance(x, NonFiniteError)):
-                self._end("diverged", cause)
-            elif _find_cause(error, is_out_of_memory):
-                self._end("failed", "out of memory")
-            elif isinstance(error, DataError) and not self._num_steps:
-                # The scheme as written has opened its data, so the values are to blame.
-                self._end("failed", str(error))
-            else:
-                raise
-        finally:
-            if self._trial.status == "paused":
-                self._keep()
+            outcome = run_trial(self._open, self._train)
+        except BaseException:
+            self._keep()
+            raise
+        self._end(outcome)
         if self._signal is not None:  # The trial ended before the loop could stop.
             raise RunInterruptedError(
                 f"stopped after trial {self._trial.number}; rerun the command to go on",
                 signal_number=self._signal,
             )
 
-    def _train(self) -> Status:
-        search, trial = self._search, self._trial
-        scheme, _, source_map = search.subject.load(trial)
-        with use_precision(scheme), source_map.locate_errors():
-            session = search.programs.prepare(scheme)
-            self._warn_of_doubts(session)
-            _ = session.program  # Building it is no part of resuming.
-            self._resuming_since = self._clock()
-            try:
-                result: TrainingResult | None = run_session(
-                    session,
-                    search.find_run(trial),
-                    self,
-                    log=self._receive,
-                    pauses=self._should_pause,
-                )
-            except RunError as error:
-                if not str(error).startswith(PAUSED):
-                    raise
-                result = None
-            # Only now is the state free that the error's traceback has held.
-            if result is None:
-                self._evaluate_checkpoint(session)
-                return "paused"
-        # With `keep`, the model of a run is that of its best checkpoint.
-        value = (result.best_metrics or result.metrics)[search.metric]
-        trial.step, trial.value = result.steps, value
-        return "finished" if math.isfinite(value) else "diverged"
+    def _open(self) -> Session:
+        session = self._search.programs.prepare(self._search.subject.load(self._trial))
+        self._warn_of_doubts(session)
+        return session
 
-    def _warn_of_doubts(self, session: TrialSession) -> None:
+    def _train(self, session: Session) -> Outcome:
+        out, metric = self._search.find_run(self._trial), self._search.metric
+        _ = session.program  # Building it is no part of resuming.
+        self._resuming_since = self._clock()
+        try:
+            result = run_session(
+                session, out, self, log=self._receive, pauses=self._should_pause
+            )
+        except _PrunedError:
+            return Outcome("pruned")
+        except PausedError as pause:
+            value = pause.metrics.get(metric)
+            if pause.step != self._trial.step:
+                self._note_value(pause.step, math.nan if value is None else value)
+            return Outcome("paused")
+        # With `keep`, the model of a run is that of its best checkpoint.
+        value = (result.best_metrics or result.metrics)[metric]
+        status: Status = "finished" if math.isfinite(value) else "diverged"
+        return Outcome(status, [(result.steps, value)])
+
+    def _warn_of_doubts(self, session: Session) -> None:
         search = self._search
         scheme, start = session.scheme, search.subject.start.scheme
         is_split_alike = (scheme.data, scheme.train.seed) == (
@@ -183,23 +152,14 @@ class Slice(Progress):
             self._note(f"{self._search.name}: {text}")
         return now >= self._deadline and step < self._num_steps
 
-    def _evaluate_checkpoint(self, session: TrialSession) -> None:
-        """Judges a pause between evaluations, without a trace in the run's log."""
-        run = RunDirectory(self._search.find_run(self._trial))
-        reader = CheckpointReader(run.checkpoints)
-        step = max(reader.all_steps())
-        if step != self._trial.step:
-            program, data = session.program, session.data
-            state = reader.restore(step, program.abstract_state)
-            metrics = open_engine(session).evaluate(state, data.held_out()).overall
-            self._note_value(step, metrics[self._search.metric])
-
-    def _end(self, status: Status, reason: str | None = None) -> None:
-        if status == "paused":
-            return
-        self._trial.status, self._trial.reason = status, reason
-        if status in ("diverged", "failed"):
-            self._trial.value = None
+    def _end(self, outcome: Outcome) -> None:
+        trial = self._trial
+        trial.status = outcome.status
+        trial.reason = outcome.reason and outcome.reason.splitlines()[0]
+        if outcome.points:
+            trial.step, trial.value = outcome.points[-1]
+        if trial.status in ("diverged", "failed"):
+            trial.value = None
             self._search.add_value(math.nan, self._clock() - self._training_since)
         self._keep()
 
@@ -223,20 +183,11 @@ class Slice(Progress):
         self._training_since += self._clock() - start
         self._resuming_since += self._clock() - start
 
+    def report_signal(self, number: int) -> None:
+        """Remembers it, since the trial may end before the loop can stop."""
+        self._signal = number
+
     def note(self, text: str) -> None:
         """Passes on warnings and signals, and drops what every run says."""
-        word = text.partition(":")[0]
-        if word in signal.Signals.__members__:
-            self._signal = signal.Signals[word]
-        if word == "warning" or self._signal is not None:
+        if text.startswith("warning:") or self._signal is not None:
             self._note(text)
-
-
-def _find_cause(error: BaseException, matches: Callable[[BaseException], bool]) -> str:
-    """Returns the text of the error or of its cause if one matches, and else none.
-
-    A reference to either in the caller's frame would form a cycle with the traceback,
-    which keeps the trial's state on the devices while the next trial starts.
-    """
-    causes = (error, error.__cause__, error.__context__)
-    return next((str(x) or repr(x) for x in causes if x and matches(x)), "")

@@ -1,11 +1,18 @@
 """A *trial*: one training of a scheme, with one value for each line of its `vary`."""
 
 import math
+import re
 from dataclasses import dataclass, field
-from typing import Any, Literal, get_args
+from fractions import Fraction
+from typing import Any, get_args
 
-# `paused` is any trial that has not ended, and `failed` one that could not be trained.
-Status = Literal["paused", "finished", "pruned", "diverged", "failed"]
+from diamond.dsl.syntax.tree_builder import parse_number
+from diamond.dsl.vocabulary.units import QUANTITY_BY_UNIT, UNITS
+from diamond.runtime.training.trial import Status
+
+_NUMBER = re.compile(
+    rf"(-?[\d_.]+(?:[eE][-+]?\d+)?[kMGT]??) *({'|'.join(QUANTITY_BY_UNIT)})?", re.ASCII
+)
 
 
 @dataclass
@@ -15,7 +22,7 @@ class Trial:
     Attributes:
         number: Its position in the search, from 1.
         values: The text that `--set` would get, by path.
-        status: How it ended.
+        status: `paused` until it has ended, and `failed` if it could not be trained.
         step: How far it has come.
         value: The held-out metric there, or None if that is unknown or not finite.
         points: The metric at each of its regular evaluations, by step.
@@ -38,8 +45,21 @@ class Trial:
         paths = sorted(self.values, key=lambda path: path.count("."))
         return tuple(f"{path}={self.values[path]}" for path in paths)
 
+    @property
+    def numbers(self) -> dict[str, float]:
+        """Those of its values that are numbers, in base units: `5 %` is 0.05."""
+        numbers = {}
+        for path, text in self.values.items():
+            if match := _NUMBER.fullmatch(text):
+                unit = match[2]
+                factor = UNITS[QUANTITY_BY_UNIT[unit]][unit] if unit else 1
+                number = parse_number(match[1])
+                exact = Fraction(str(number)) * factor
+                numbers[path] = number if factor == 1 else float(exact)
+        return numbers
+
     def to_json(self) -> dict[str, Any]:
-        """Returns it as the journal and `--format json` have it."""
+        """Returns it as the journal has it."""
         return {**vars(self), "points": sorted(self.points.items())}
 
 

@@ -6,12 +6,13 @@ them together.
 """
 
 import contextlib
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 import jax
 
+from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.compiler.plan.exchanges import Course
 from diamond.runtime.checkpoints.identity import Meta
@@ -31,6 +32,15 @@ Pause = Callable[[], AbstractContextManager[Callable[[Record], None]]]
 
 class MisfitError(DataError):
     """The examples are readable, but more than the scheme's settings have room for."""
+
+
+@contextlib.contextmanager
+def as_misfit(subject: str) -> Iterator[None]:
+    """Re-raises a `RowError` of the block as a `MisfitError`, saying where it was."""
+    try:
+        yield
+    except RowError as error:
+        raise MisfitError(f"in {subject}, {error}") from error
 
 
 class Evaluation(NamedTuple):
@@ -66,7 +76,7 @@ class Engine(Protocol):
         """Returns the state at step 0, with parameters initialized from a PRNG key."""
 
     def prepare(self, batch: Batch) -> Any:
-        """Readies a batch for `step`, in another thread. May raise `MisfitError`."""
+        """Readies a batch for `step`, in another thread. May raise `RowError`."""
         return batch
 
     def begin_step(self, state: Any, pause: Pause) -> Any:
@@ -197,16 +207,14 @@ def iter_steps(
 
     def read(step: int) -> Any:
         batch = data.batch_at(batch_index(step))
-        try:
+        with as_misfit(f"step {step + 1:,}"):
             return engine.prepare(batch)
-        except MisfitError as error:
-            raise MisfitError(f"in step {step + 1:,}, {error}") from error
 
     prefetcher = Prefetcher(read, int(state.step), stop)
     with prefetcher as batches:
         for batch in batches:
             state = engine.begin_step(state, pause)
-            with around(state):
+            with around(state), as_misfit(f"step {int(state.step) + 1:,}"):
                 state, outputs = engine.step(state, batch)
             yield Step(state, outputs, prefetcher)
             if engine.is_done(state):

@@ -13,7 +13,7 @@ import contextlib
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 from diamond.runtime.console.progress import (
     UNKNOWN_WORK,
@@ -26,7 +26,7 @@ from diamond.runtime.failures import RunError, RunInterruptedError
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.engine import Engine, Evaluation, iter_steps
+from diamond.runtime.training.engine import Engine, Evaluation, MisfitError, iter_steps
 from diamond.runtime.training.loss_tracker import LossTracker
 from diamond.runtime.training.metrics import (
     CONVERGED,
@@ -43,7 +43,11 @@ from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
 from diamond.runtime.training.site_metrics import find_worst_site
 from diamond.runtime.training.skipped_batches import DivergedError, NonFiniteError
-from diamond.runtime.training.stop_requests import StopRequests
+from diamond.runtime.training.stop_requests import (
+    MisfitStopError,
+    PausedError,
+    StopRequests,
+)
 
 
 def train(
@@ -256,6 +260,8 @@ class _Loop:
                     if due.saves and step < end:
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
+                    if self.schedule.pauses and self.schedule.pauses(step):
+                        self._pause(state)
             self._save_and_wait(state)
             with self.signals.exit_immediately():
                 return state, final_evaluation or self._evaluate(state)
@@ -264,7 +270,10 @@ class _Loop:
             # already started a step for which this rank has no batch.
             if step > 0 and self.stop_requests.stop_without_data(step):
                 self._save(state)
-            raise RunError(f"{error}; {self.store.describe_latest()}") from error
+            sequel = f"; {self.store.describe_latest()}"
+            if isinstance(error, MisfitError):
+                raise MisfitStopError(str(error), sequel) from error
+            raise RunError(f"{error}{sequel}") from error
 
     @contextlib.contextmanager
     def _dispatch(self, state: Any) -> Iterator[None]:
@@ -343,6 +352,14 @@ class _Loop:
             f"stopped after step {step}; checkpoint saved, rerun the command to resume",
             signal_number=reason,
         )
+
+    def _pause(self, state: Any) -> NoReturn:
+        """Saves and raises, with an evaluation that leaves no trace in the log."""
+        self._save_and_wait(state)
+        step = int(state.step)
+        if (metrics := self.controller.evaluations.get(step)) is None:
+            metrics = {**self.engine.evaluate(state, self.dataset.held_out()).overall}
+        raise PausedError(step, metrics)
 
     def _roll_back(self, failure: NonFiniteError) -> Any:
         """Skips the batches that led to `failure` and returns the last saved state."""

@@ -26,7 +26,7 @@ from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.distillation import compile_student
-from diamond.runtime.training.engine import Backend, Engine, Evaluation, MisfitError
+from diamond.runtime.training.engine import Backend, Engine, Evaluation
 from diamond.runtime.training.lineage import Numbers
 from diamond.runtime.training.metrics import Metrics
 from diamond.runtime.training.session import Session
@@ -52,13 +52,8 @@ class MeshEngine(Backend):
         return self.program.init(key)
 
     def prepare(self, batch: Batch) -> Any:
-        if not self.program.plan.tables:
-            return batch
         # Routed ahead, rows that do not fit let the run save the steps before them.
-        try:
-            return self.program.shard(batch)
-        except ValueError as error:
-            raise MisfitError(str(error)) from error
+        return self.program.shard(batch) if self.program.plan.tables else batch
 
     def is_compiled(self, state: State) -> bool:
         return self.program.is_compiled(state)

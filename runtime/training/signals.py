@@ -93,6 +93,7 @@ class SignalListener:
         # No lock is needed. We write `signal_number` and then read the flag, while
         # `exit_immediately` does the reverse, so at least one side sees both writes.
         previous_signal, self.signal_number = self.signal_number, signum
+        self._progress.report_signal(signum)
         if previous_signal is not None or self._exits_on_first_signal:
             self._exit_now(signum)
         name = signal.Signals(signum).name

@@ -23,7 +23,7 @@ from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
 from diamond.runtime.sums.passes import PassDataset
-from diamond.runtime.training.engine import Evaluation
+from diamond.runtime.training.engine import Evaluation, as_misfit
 from diamond.runtime.training.metrics import Metrics
 
 
@@ -57,7 +57,8 @@ def evaluate_by_site(
     if isinstance(data, SiteDataset) and not task.is_joint:
         site_rows = data.held_out_by_site()
     parts = {site: rows for site, rows in enumerate(site_rows) if len(rows)}
-    overall, *results = evaluate_parts(list(parts.values()))
+    with as_misfit("the held-out examples"):
+        overall, *results = evaluate_parts(list(parts.values()))
     by_site = dict(zip(parts, results, strict=True))
     return Evaluation(overall, [by_site.get(i, {}) for i in range(len(site_rows))])
 

@@ -3,13 +3,24 @@
 import enum
 from dataclasses import dataclass
 
+from diamond.runtime.failures import RunError
 from diamond.runtime.processes.stop_consensus import StopConsensus
+from diamond.runtime.training.evaluations import LoggedMetrics
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
-from diamond.runtime.training.skipped_batches import SkippedBatches
+from diamond.runtime.training.skipped_batches import EndedEarlyError, SkippedBatches
 
-# The start of the error with which a run ends if its schedule `pauses`.
-PAUSED = "the run pauses"
+
+class MisfitStopError(EndedEarlyError):
+    """A `MisfitError` has ended the run, after the steps before it were saved."""
+
+
+class PausedError(RunError):
+    """The run is saved, as its schedule `pauses`, with these held-out metrics."""
+
+    def __init__(self, step: int, metrics: LoggedMetrics) -> None:
+        super().__init__(f"the run pauses after step {step}")
+        self.step, self.metrics = step, metrics
 
 
 class _StopReason(enum.IntEnum):
@@ -58,8 +69,6 @@ class StopRequests:
         reason = self._decide(step, reason)
         if reason is not None and reason in _PEER_STOP_MESSAGES:
             return str(data_error or quota_error or _PEER_STOP_MESSAGES[reason])
-        if reason is None and self.schedule.pauses and self.schedule.pauses(step):
-            return PAUSED
         return reason
 
     def stop_without_data(self, step: int) -> bool:

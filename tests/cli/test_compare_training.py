@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from diamond.runtime.comparison import trials
+from diamond.runtime.training.trial import Outcome
 
 TEXT = """\
 model mlp { width = 8; layers = 1 }
@@ -34,7 +35,7 @@ def file(tmp_path, monkeypatch):
 def curve(monkeypatch):
     """Replaces training by the points in the returned list."""
     points = [(1, 2.0), (10, 1.0)]
-    monkeypatch.setattr(trials, "iter_curve", lambda *arguments: iter(points))
+    monkeypatch.setattr(trials, "run_trial", lambda *_: Outcome("finished", points))
     return points
 
 

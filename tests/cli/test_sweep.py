@@ -165,7 +165,7 @@ def test_one_state_at_a_time_is_on_the_devices(sweep, monkeypatch):
         monkeypatch.setattr(slices.Slice, method.__name__, counted)
 
     count_kernels(slices.Slice._train)
-    count_kernels(slices.Slice._evaluate_checkpoint)
+    count_kernels(slices.Slice._end)
     text = TEXT.replace("width = 8", "width = 11")
     gc.disable()
     try:
@@ -173,7 +173,7 @@ def test_one_state_at_a_time_is_on_the_devices(sweep, monkeypatch):
         sweep(f"{LR} = [0.1]", "--for", "0.000001s", text=text)
     finally:
         gc.enable()
-    assert counts == [0] * 5
+    assert counts == [0] * 8
 
 
 def test_another_content_of_a_listed_file_is_another_search(tmp_path):

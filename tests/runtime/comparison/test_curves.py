@@ -17,10 +17,11 @@ from diamond.dsl.vocabulary.tables import FAMILIES
 from diamond.runtime.comparison.curves import (
     Spacing,
     Target,
+    ToTarget,
     count_steps_to,
     follow,
     has_seeded_exchanges,
-    iter_curve,
+    reseed,
 )
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.training import session as sessions
@@ -51,7 +52,7 @@ def test_a_curve_has_the_values_of_a_run_with_that_seed(
         sessions, "build_program", lambda *a, **k: built.append(1) or build(*a, **k)
     )
     session = open_session(load(replicas), Path())
-    first, other = (dict(iter_curve(session, seed, Path())) for seed in (0, 5))
+    first, other = (dict(ToTarget()(reseed(session, s, Path())).points) for s in (0, 5))
     assert len(built) == num_programs
 
     diamond.run(load(replicas, "steps = 6; seed = 5; evaluate = 1"), out=tmp_path)
@@ -101,9 +102,9 @@ def test_drawn_stragglers_depend_on_the_seed():
 
 def test_a_model_whose_loss_is_not_finite_reaches_nothing(monkeypatch):
     metrics = {"loss": math.inf, "accuracy": 0.9}
-    monkeypatch.setattr(Program, "evaluate", lambda *arguments: metrics)
+    monkeypatch.setattr(Program, "evaluate_parts", lambda *a, **k: [metrics])
     session = open_session(load(), Path())
-    ((_, value),) = iter_curve(session, 0, Path(), Target(0.5, "accuracy", True))
+    ((_, value),) = ToTarget(Target(0.5, "accuracy", True))(session).points
     assert math.isnan(value)
 
 
@@ -117,7 +118,7 @@ def test_a_model_whose_loss_is_not_finite_reaches_nothing(monkeypatch):
 def test_what_cannot_be_measured_is_refused(data, metric, message):
     session = open_session(load(data=data), Path())
     with pytest.raises(InvalidSchemeError, match=message):
-        next(iter_curve(session, 0, Path(), Target(1, metric)))
+        ToTarget(Target(1, metric))(session)
 
 
 @pytest.mark.parametrize("sign", [1, -1])

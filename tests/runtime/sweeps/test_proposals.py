@@ -16,7 +16,7 @@ def search(proposer, score, count):
         value = score(values)
         status = "diverged" if value is None else "finished"
         trials.append(Trial(len(trials) + 1, values, status, value=value))
-        proposer.add(trials[-1])
+        proposer.add(trials[-1], 1)
     return trials
 
 
@@ -48,9 +48,34 @@ def test_only_a_trial_behind_the_median_is_pruned():
         return Trial(1, {RATE.path: "0.1"}, status, 5, value, {5: value})
 
     for value in (0.5, 0.7, 0.9):
-        assert not proposer.should_prune(make(0.0))
-        proposer.add(make(value, "finished"))
-    assert [proposer.should_prune(make(x)) for x in (0.6, 0.8)] == [True, False]
+        assert not proposer.should_prune(make(0.0), 10)
+        proposer.add(make(value, "finished"), 10)
+    assert [proposer.should_prune(make(x), 10) for x in (0.6, 0.8)] == [True, False]
+
+
+def test_trials_are_compared_at_equal_shares_of_their_lengths():
+    proposer, values = Proposer([RATE], sign=1, seed=0), {RATE.path: "0.1"}
+    for _ in range(3):
+        points = {2: 8.0, 6: 4.0, 10: 1.0}
+        proposer.add(Trial(1, values, "finished", 10, 1.0, points), 10)
+
+    def is_pruned(step, value, length):
+        return proposer.should_prune(Trial(2, values, points={step: value}), length)
+
+    assert not is_pruned(10, 5.9, 25) and is_pruned(10, 6.1, 25)  # They had 6 at 40 %.
+    assert is_pruned(2, 5.0, 3)
+    assert not is_pruned(10, 99.0, 100)  # No peer was evaluated so early.
+
+
+def test_a_trial_that_failed_is_no_result():
+    def propose(failed_rate):
+        proposer = Proposer([RATE], sign=1, seed=0)
+        search(proposer, lambda values: float(values[RATE.path]), 2 * NUM_RANDOM)
+        for _ in range(NUM_RANDOM):
+            proposer.add(Trial(1, {RATE.path: failed_rate}, "failed"), 1)
+        return proposer.propose()
+
+    assert propose("2e-06") == propose("0.5")
 
 
 def test_a_damaged_record_is_no_trial():

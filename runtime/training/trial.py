@@ -1,0 +1,121 @@
+"""A *trial*: one training among many in a process, whose failure is only its result.
+
+`sweep`, `compare --to` and `plan --measure` all train through `run_trial`.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from functools import cached_property
+from typing import Any, Literal, NamedTuple
+
+from diamond.compiler.plan import Plan
+from diamond.compiler.program.program import Program
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.runtime.devices import keep_precision, set_precision
+from diamond.runtime.failures import (
+    DataError,
+    Failure,
+    InvalidSchemeError,
+    RunError,
+    explain_out_of_memory,
+    is_out_of_memory,
+)
+from diamond.runtime.sums.contract import FitError
+from diamond.runtime.system.plugin_errors import as_plugin_failure
+from diamond.runtime.training.session import Session
+from diamond.runtime.training.skipped_batches import DivergedError
+from diamond.runtime.training.stop_requests import MisfitStopError
+
+Point = tuple[int, float]
+Status = Literal["paused", "finished", "pruned", "diverged", "failed"]
+
+
+class Outcome(NamedTuple):
+    """How a trial ended. It holds no exception, whose traceback would hold the state.
+
+    Attributes:
+        status: `finished` includes a target that is reached.
+        points: `(step, held-out value)`, of which the last is the trial's score.
+        reason: Why it failed or diverged.
+        failure: The kind of error with which `diamondc run` would have ended.
+    """
+
+    status: Status
+    points: Sequence[Point] = ()
+    reason: str | None = None
+    failure: type[Failure] | None = None
+
+    def require_points(self, name: str) -> list[Point]:
+        """Returns the points, or raises the failure of the trial with this name."""
+        if self.failure is not None:
+            raise self.failure(f"{name}: {self.reason}")
+        return list(self.points)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _SharingSession(Session):
+    shared: Session
+    numbers: Mapping[str, float]
+
+    @cached_property
+    def plan(self) -> Plan:
+        return self.shared.plan
+
+    @cached_property
+    def program(self) -> Program:
+        return replace(self.shared.program, numbers=self.numbers)
+
+
+def share_program(
+    shared: Session, numbers: Mapping[str, float] | None = None, **changes: Any
+) -> Session:
+    """Returns a session with other fields, which trains in the program of `shared`.
+
+    `numbers` are the values that the program reads from its state, by path.
+    """
+    values = {field.name: getattr(shared, field.name) for field in fields(shared)}
+    return _SharingSession(**values | changes, shared=shared, numbers=numbers or {})
+
+
+def run_trial(
+    open_trial: Callable[[], Session], until: Callable[[Session], Outcome]
+) -> Outcome:
+    """Opens a session and trains it, in its own precision.
+
+    Whatever is wrong with the trial's settings becomes its outcome. What would end
+    any trial is raised: a signal, a full disk, data that has become unreadable, a bug.
+
+    Args:
+        open_trial: Returns the session, which may have been opened before.
+        until: Trains it as far as it is to go: a sweep's `Slice`, or `ToTarget`.
+    """
+    try:
+        with keep_precision():
+            session = open_trial()
+            set_precision(session.scheme.train.precision)
+            with explain_out_of_memory(lambda: session.plan):
+                return until(session)
+    except Exception as error:
+        if (outcome := _blame_settings(as_plugin_failure(error) or error)) is None:
+            raise
+        return outcome
+
+
+def _blame_settings(error: Exception) -> Outcome | None:
+    match error:
+        case DivergedError():
+            return Outcome("diverged", (), error.reason, RunError)
+        case MisfitStopError():
+            return Outcome("failed", (), error.reason, RunError)
+        case SchemeError():
+            first = next(d for d in error.diagnostics if d.severity == "error")
+            reason = f"{first.code}: {first.message}"
+            return Outcome("failed", (), reason, InvalidSchemeError)
+        case InvalidSchemeError():
+            return Outcome("failed", (), str(error), InvalidSchemeError)
+        # The loop has its own error for data that it could read and no longer can.
+        case DataError() | FitError():
+            return Outcome("failed", (), str(error), RunError)
+    if is_out_of_memory(error):
+        return Outcome("failed", (), str(error) or "out of memory", RunError)
+    return None
