@@ -2,13 +2,17 @@
 
 import math
 from collections.abc import Hashable
+from dataclasses import replace
 
-from diamond.dsl.diagnostics.wording import format_bytes, format_seconds
-from diamond.runtime.planning.candidates import Candidate, Rejection
+from diamond.compiler.cost.step_time import estimate_step_time
+from diamond.dsl.diagnostics.wording import format_bytes, format_money, format_seconds
+from diamond.dsl.vocabulary import NoCompression
+from diamond.runtime.planning.candidates import Candidate, Rejection, count_steps
 from diamond.runtime.planning.decisions import find_family
+from diamond.runtime.planning.priors import iter_lossy_exchanges
 from diamond.runtime.planning.search import Alternative, Search
 
-# A cause that adds less than this share of the computation is within the error.
+# A difference of less than this share of a run's time or money is within the error.
 TIE = 0.01
 
 
@@ -51,30 +55,53 @@ def explain_loss(search: Search, alternative: Alternative) -> str:
 
 def _explain_time(search: Search, best: Candidate, other: Candidate) -> str:
     ours, theirs = search.get_run(best), search.get_run(other)
-    coding = sum(theirs.step.coding.values()) - sum(ours.step.coding.values())
-    waits = {k: v - ours.step.exposed[k] for k, v in theirs.step.exposed.items()}
-    longer = theirs.step.seconds - ours.step.seconds
-    compute = theirs.step.compute - ours.step.compute
-    steps = _get_factor(other) / _get_factor(best)
-    saving = f", and saves {format_seconds(-longer)} of each" if longer < 0 else ""
+    if theirs.seconds <= (1 + TIE) * ours.seconds:
+        price = other.scheme.price or other.scheme.spot
+        extra = (theirs.money or 0) - (ours.money or 0)
+        if price and extra > TIE * (ours.money or 0):
+            return f"it costs {format_money(extra, price.currency)} more"
+        is_faster = theirs.seconds < (1 - TIE) * ours.seconds
+        return "faster, but no better for the goal" if is_faster else "about as fast"
+    our_parts, their_parts = _split_step(search, best), _split_step(search, other)
     # Each cause, by the seconds that it adds to one of the best's steps.
-    causes = {
-        f"coding takes {format_seconds(abs(coding))} more a step, and saves "
-        f"{format_seconds(max(0, -sum(waits.values())))}": coding,
-        f"computing takes {format_seconds(abs(compute))} more a step": compute,
-        f"it needs {steps:.2f}x the steps{saving}": (steps - 1) * ours.step.seconds,
-        f"interruptions leave {theirs.goodput:.0%} of the time useful": (
-            (ours.goodput / theirs.goodput - 1) * ours.step.seconds
-            if theirs.goodput
-            else math.inf
-        ),
+    causes = {}
+    for key, (phrase, seconds) in their_parts.items():
+        extra = seconds - our_parts[key][1]
+        causes[phrase.format(format_seconds(abs(extra)))] = extra
+    steps = count_steps(other.plan, other.penalty) / count_steps(
+        best.plan, best.penalty
+    )
+    saved = ours.step.seconds - theirs.step.seconds
+    saving = f", and saves {format_seconds(saved)} of each" if saved > 0 else ""
+    causes[f"it needs {steps:.2f}x the steps{saving}"] = (steps - 1) * ours.step.seconds
+    slowdown = ours.goodput / theirs.goodput if theirs.goodput else math.inf
+    useful = f"interruptions leave {theirs.goodput:.0%} of the time useful"
+    causes[useful] = (slowdown - 1) * ours.step.seconds
+    return max(causes, key=causes.__getitem__)
+
+
+def _split_step(search: Search, candidate: Candidate) -> dict[str, tuple[str, float]]:
+    """Returns the parts of a step: a phrase for a surplus of each, and its seconds."""
+    run, plan = search.get_run(candidate), candidate.plan
+    copies = "a step waits {} longer for copies from and to the host"
+    parts = {
+        "compute": ("computing takes {} more a step", run.step.compute),
+        "copies": (copies, run.step.transfers),
     }
-    for axis, seconds in waits.items():
-        wait = format_seconds(abs(seconds))
-        causes[f"a step waits {wait} longer for the link of {axis}"] = seconds
-    cause = max(causes, key=causes.__getitem__)
-    return cause if causes[cause] > TIE * ours.step.compute else "about as fast"
-
-
-def _get_factor(candidate: Candidate) -> float:
-    return candidate.penalty.factor if candidate.penalty else 1.0
+    # `coding` also has the processor time of the collectives, but only over links.
+    unlinked = replace(plan, axes=tuple(replace(x, bandwidth=None) for x in plan.axes))
+    work = estimate_step_time(unlinked, search.pricer.machine, run.engine).coding
+    blocks = (block for _, block in iter_lossy_exchanges(candidate.scheme))
+    coded = {block.axis for block in blocks if block.compression != NoCompression()}
+    for axis, seconds in work.items():
+        verb = "coding" if axis in coded else "averaging"
+        parts[f"work {axis}"] = f"{verb} takes {{}} more a step over {axis}", seconds
+        parts[f"send {axis}"] = (
+            f"sending over {axis} takes {{}} more of the processor's time a step",
+            run.step.coding[axis] - seconds,
+        )
+        parts[f"wait {axis}"] = (
+            f"a step waits {{}} longer for the link of {axis}",
+            run.step.exposed.get(axis, 0.0),
+        )
+    return parts

@@ -16,6 +16,7 @@ from diamond.runtime.planning.candidates import Pricer
 from diamond.runtime.planning.goals import Goal
 from diamond.runtime.planning.planner import search_file
 from diamond.runtime.planning.reasons import explain_loss, list_obvious
+from diamond.runtime.planning.search import Alternative, Search
 from diamond.runtime.training.session import open_session
 
 A100 = look_up_machine("a100", "fp32")
@@ -97,3 +98,43 @@ def test_examples_are_open_only_where_the_planner_chooses(path):
     source = read_source(path)
     check_fillable(source)
     assert "= auto" in source.text
+
+
+def explain(values, text=MLP, machine=A100, goal=None, change=lambda other: other):
+    """Returns why the second of two exchanges over `site` loses to the first."""
+    text += "replicas over site { compression = auto }\nreplicas over chip { }"
+    pricer = Pricer(Source("a", text), (), Path(), machine, "mesh")
+    best, other = (pricer.price({"replicas.site.compression": x}) for x in values)
+    search = Search([], pricer, goal or Goal())
+    return explain_loss(search, Alternative(None, {}, change(other), best))
+
+
+def test_an_exchange_without_a_codec_is_not_said_to_code():
+    text = MLP.replace("1 Gbit/s, 1 ms", "1000 Tbit/s, 0 s")
+    cpu = replace(A100, platform="cpu", step_seconds=0.1)
+    reason = explain(("cast", "none"), text, cpu)
+    assert reason.startswith("sending over site takes") and "coding" not in reason
+
+
+def alter_run(step=None, **factors):
+    """Returns a function that scales a candidate's runs, and adds to their steps."""
+
+    def change(candidate):
+        run = candidate.runs[0]
+        fields = {name: getattr(run, name) * x for name, x in factors.items()}
+        if step is not None:
+            seconds = run.step.seconds
+            fields["step"] = run.step._replace(seconds=2 * seconds, **{step: seconds})
+        return candidate._replace(runs=[run._replace(**fields)])
+
+    return change
+
+
+def test_only_an_equal_time_is_about_as_fast():
+    same = ("none", "none")
+    assert explain(same) == "about as fast"
+    reason = explain(same, change=alter_run("transfers", seconds=2))
+    assert reason.endswith("longer for copies from and to the host")
+    text = MLP.replace("hardware {", "hardware { price = 900000 USD/h;")
+    dearer = alter_run(seconds=0.5, money=3)
+    assert "costs" in explain(same, text, goal=Goal("money"), change=dearer)
