@@ -11,7 +11,6 @@ from diamond.runtime.federation import protocol
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.reception import Guest, Reception
-from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.results import RESULT_KEYS, get_model_step
 from diamond.runtime.federation.study import Study
 from diamond.runtime.federation.transport import admit
@@ -29,24 +28,18 @@ class Handover:
 
     Args:
         study: What was trained.
-        reception: Checks and delivers the sites' messages.
-        record: Has the result, and receives who has the model.
+        reception: Delivers the sites' messages. Its record has the result.
         run: The coordinator's run directory.
-        note: Receives messages for the user.
     """
 
-    def __init__(
-        self,
-        study: Study,
-        reception: Reception,
-        record: Record,
-        run: RunDirectory,
-        note: Callable[[str], None],
-    ) -> None:
+    def __init__(self, study: Study, reception: Reception, run: RunDirectory) -> None:
+        self._study, self._reception, self._run = study, reception, run
+        self._record = record = reception.record
         assert record.result is not None
-        self._study, self._reception, self._record = study, reception, record
-        self._run, self._note = run, note
-        self._models = ModelStore(study, run, note)
+        self._note, self._models = (
+            reception.note,
+            ModelStore(study, run, reception.note),
+        )
         self._step = get_model_step(record.result)
         finish = {key: record.result[key] for key in RESULT_KEYS}
         finish |= {"kind": protocol.FINISH, "history": record.find_history(self._step)}
@@ -130,7 +123,7 @@ class Handover:
 
     def _dismiss(self, guest: Guest) -> None:
         self._record.served = sorted({*self._record.served, guest.site})
-        self._record.write(self._run.path)
+        self._reception.save_record()
         self._send(guest, Message({"kind": protocol.BYE}))
 
     def _receive(self) -> None:

@@ -23,13 +23,13 @@ from diamond.runtime.federation.guard import FinishedError, GuardedLink, require
 from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.site import Identity, connect, enroll
+from diamond.runtime.federation.network.site import Connection, Identity, enroll
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
 from diamond.runtime.federation.protocol import QuotaError
+from diamond.runtime.federation.record import read_site_file
 from diamond.runtime.federation.relay import PiecewiseLink
 from diamond.runtime.federation.results import decode_result, get_model_step
 from diamond.runtime.federation.site_duties import SiteDuties
-from diamond.runtime.federation.site_file import read_site_file
 from diamond.runtime.federation.site_progress import ProgressLink
 from diamond.runtime.federation.site_setup import Preview, SiteSetup
 from diamond.runtime.federation.study import Study, check_site_scheme, count_bytes
@@ -88,7 +88,7 @@ def join_study(
         stack.callback(progress.stop)
         site_file = read_site_file(run.path)
         if run.list_saved_steps() and not site_file.run:
-            raise _make_foreign_run_error(run)
+            raise SetupError(f"{run.path} has another run; {WAY_OUT}")
         try:
             identity = enroll(invitation, run.path)
         except ConnectionError as error:
@@ -97,10 +97,6 @@ def join_study(
         site = _Site(identity, run, options, progress, stack)
         result = site.attend_until_finished()
         return decode_result(result, run), site.meter.num_bytes
-
-
-def _make_foreign_run_error(run: RunDirectory) -> SetupError:
-    return SetupError(f"{run.path} has another run; {WAY_OUT}")
 
 
 class _Site:
@@ -148,7 +144,7 @@ class _Site:
 
     def _attend_once(self) -> dict[str, Any]:
         timeout = self._options.timeout
-        connection = connect(self._identity, timeout=timeout, check=self._check_size)
+        connection = Connection(self._identity, timeout=timeout, check=self._check_size)
         link = MeteredLink(connection, self.meter)
         try:
             with connection:
@@ -202,7 +198,7 @@ class _Site:
         ):
             raise SetupError("the coordinator has sent a malformed scheme")
         if self._file.run not in ("", run):
-            raise _make_foreign_run_error(self._run)
+            raise SetupError(f"{self._run.path} has another run; {WAY_OUT}")
         own = self._options.plugins
         for name in sorted(plugins.keys() | own.keys()):
             if plugins.get(name) != own.get(name):

@@ -8,9 +8,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.federation.network.site import Connection, estimate_sent_bytes
+from diamond.runtime.federation.network.site import Connection
+from diamond.runtime.federation.network.stream import estimate_sent_bytes
 from diamond.runtime.federation.protocol import QuotaError
-from diamond.runtime.federation.site_file import SiteFile
+from diamond.runtime.federation.record import SiteFile
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.policy.daily_limit import charge_bytes
 

@@ -69,6 +69,7 @@ class Reception:
     Attributes:
         hub: The listening port. The caller sets it, as the hub needs `check`.
         guests: The open connections, by number.
+        record: Also for those that serve the sites later, like `note`.
     """
 
     hub: Hub
@@ -82,9 +83,9 @@ class Reception:
         num_to_start: int,
         note: Callable[[str], None],
     ) -> None:
-        self._record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
-        self._num_sites, self._num_to_start = scheme.mesh[0].size, num_to_start
-        self._scheme, self._note = scheme, note
+        self.record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
+        self._num_sites, self.num_to_start = scheme.mesh[0].size, num_to_start
+        self._scheme, self.note = scheme, note
         has_scan = isinstance(scheme.data, Table) and has_private_files(scheme)
         kinds = [protocol.SCAN, protocol.SUMMARY] if has_scan else [protocol.SUMMARY]
         self._questions = [Expected(kind, {"value": accept_any}) for kind in kinds]
@@ -121,7 +122,7 @@ class Reception:
             reason = guest.dropped_for or content
             if guest.saved is not None:
                 return guest, reason
-            self._note(f"site {site} {reason}")
+            self.note(f"site {site} {reason}")
             return None
         guest = self.guests[connection]
         if guest.dropped_for:
@@ -132,6 +133,10 @@ class Reception:
         except ValueError as error:
             self.drop(guest, str(error))
             return None
+
+    def save_record(self) -> None:
+        """Saves `record`, or raises `SetupError`."""
+        self.record.write(self._run_dir)
 
     def send(self, guest: Guest, message: Message) -> None:
         """Queues a message. Tell `guest.owed` first, since the answer may be quick."""
@@ -155,10 +160,10 @@ class Reception:
             case {"kind": protocol.HELLO, "version": version}:
                 if version != (own := protocol.read_version()):
                     raise ValueError(f"has another version of Diamond: install {own}")
-                self._note(f"site {guest.site} has connected")
-                again = [EXPECT_READY] if self._record.gathered else []
+                self.note(f"site {guest.site} has connected")
+                again = [EXPECT_READY] if self.record.gathered else []
                 guest.owed.expect_one_of(self._questions[0], *again)
-                header = {"text": self._record.scheme, "run": self._record.run}
+                header = {"text": self.record.scheme, "run": self.record.run}
                 header |= {"kind": protocol.SCHEME}
                 self.send(guest, Message({**header, "plugins": self._plugins}))
             case {"kind": protocol.SCAN | protocol.SUMMARY as kind, "value": value}:
@@ -192,7 +197,7 @@ class Reception:
     def _note_missing(self, kind: str) -> None:
         missing = [s for s in range(self._num_sites) if s not in self._values[kind]]
         if missing and kind not in self._answers and kind == self._questions[0].kind:
-            self._note(f"waiting for site {', '.join(map(str, missing))}")
+            self.note(f"waiting for site {', '.join(map(str, missing))}")
 
     def _answer_questions(self) -> None:
         following = [*self._questions[1:], EXPECT_READY]
@@ -211,7 +216,7 @@ class Reception:
     def _close_question(self, kind: str) -> bool:
         """Fixes the answer once all sites have sent a value, or enough have waited."""
         values, now = self._values[kind], time.monotonic()
-        if len(values) < self._num_to_start:
+        if len(values) < self.num_to_start:
             return False
         # Those that missed the first question are not awaited a second time.
         first = self._values[self._questions[0].kind]
@@ -226,6 +231,6 @@ class Reception:
             values.get(s, substitute) for s in range(self._num_sites)
         ]
         if kind == protocol.SUMMARY:
-            self._record.gathered = self._answers
-            self._record.write(self._run_dir)
+            self.record.gathered = self._answers
+            self.save_record()
         return True

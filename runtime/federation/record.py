@@ -1,25 +1,30 @@
-"""What a coordinator remembers across restarts, in `sites/record.json`.
+"""What a coordinator and a site remember across restarts, in their run directories.
 
 The checkpoints are at the sites. After a rollback, a site that was away may hold a
 step that the others have since trained again. Each start of training therefore has a
 random *history*, and a checkpoint counts only with the history that is recorded here.
 """
 
+import json
 import secrets
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from diamond.runtime.federation.state_files import read_state, write_state
+from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
+from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import MAX_TO_KEEP
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
-RECORD_FILE = "sites/record.json"
-MAX_BYTES = 2**28
+RECORD_FILE, MAX_RECORD_BYTES = "sites/record.json", 2**28
+SITE_FILE, MAX_SITE_BYTES = "site.json", 2**24
+T = TypeVar("T")
 
 
 @dataclass
 class Record:
-    """The state of a served run.
+    """The state of a served run at its coordinator.
 
     Attributes:
         run: Random name, by which a site tells this run's checkpoints from others.
@@ -53,7 +58,7 @@ class Record:
 
     def write(self, run_dir: Path) -> None:
         """Saves the record, or raises `SetupError`."""
-        write_state(run_dir, RECORD_FILE, self)
+        _write(run_dir, RECORD_FILE, self)
 
 
 def read_record(run_dir: Path) -> Record:
@@ -63,4 +68,63 @@ def read_record(run_dir: Path) -> Record:
         SetupError: If the file is damaged.
     """
     remedy = "restore it from a backup, or start anew in another directory with --out"
-    return read_state(run_dir, RECORD_FILE, Record, max_bytes=MAX_BYTES, remedy=remedy)
+    return _read(run_dir, RECORD_FILE, Record, MAX_RECORD_BYTES, remedy)
+
+
+@dataclass
+class SiteFile:
+    """The state of one site in one run.
+
+    Attributes:
+        run: The coordinator's name for the run, or empty before the first contact.
+        bytes: What has left the site in this run, over all its starts.
+        accepted: Digest of the scheme that the site has agreed to.
+        result: The run's result as JSON, once the site has the model.
+    """
+
+    run: str = ""
+    bytes: int = 0
+    accepted: str = ""
+    result: dict[str, Any] | None = None
+
+    def __post_init__(self) -> None:
+        check_type(int, self.bytes)
+
+    def write(self, run_dir: Path) -> None:
+        """Saves the file, or raises `SetupError`."""
+        _write(run_dir, SITE_FILE, self)
+
+
+def read_site_file(run_dir: Path) -> SiteFile:
+    """Returns the content of the file, or that of a new one if there is none.
+
+    Raises:
+        SetupError: If the file is damaged, since the count of bytes must not restart.
+    """
+    remedy = "restore it, or delete it to count this run's bytes from 0"
+    return _read(run_dir, SITE_FILE, SiteFile, MAX_SITE_BYTES, remedy)
+
+
+def _write(run_dir: Path, name: str, state: Any) -> None:
+    """Replaces the file `name` atomically, or raises `SetupError`."""
+    path = run_dir / name
+    with wrap_os_errors(f"{path} cannot be written"):
+        files.write_atomic(path.parent, path.name, json.dumps(asdict(state)).encode())
+
+
+def _read(
+    run_dir: Path, name: str, make: Callable[..., T], max_bytes: int, remedy: str
+) -> T:
+    """Returns `make(**content)` of the file `name`, or `make()` if there is none.
+
+    Raises:
+        SetupError: If the file is damaged. The message ends with `remedy`.
+    """
+    try:
+        return make(**parse_json(files.read_regular(run_dir, name, max_bytes)))
+    except FileNotFoundError:
+        return make()
+    except (OSError, ValueError, TypeError) as error:
+        raise SetupError(
+            f"{run_dir / name} cannot be read: {format_reason(error)}; {remedy}"
+        ) from error

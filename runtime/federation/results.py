@@ -24,15 +24,9 @@ def encode_result(
     result: TrainingResult, evaluations: Mapping[int, LoggedMetrics]
 ) -> dict[str, Any]:
     """Returns a result with the evaluations by which its best step was chosen."""
-    return {
-        "steps": result.steps,
-        "loss": result.loss,
-        "metrics": result.metrics,
-        "steps_per_second": result.steps_per_second,
-        "best_step": result.best_step,
-        "evaluations": [[step, dict(x)] for step, x in sorted(evaluations.items())],
-        "sites": list(result.sites),
-    }
+    fields = {key: getattr(result, key) for key in RESULT_KEYS if key != "evaluations"}
+    pairs = [[step, dict(metrics)] for step, metrics in sorted(evaluations.items())]
+    return fields | {"evaluations": pairs, "sites": list(result.sites)}
 
 
 def is_result(value: Mapping[str, Any]) -> bool:

@@ -23,15 +23,8 @@ from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.reception import Reception
 from diamond.runtime.federation.record import Record, read_record
-from diamond.runtime.federation.results import (
-    decode_result,
-    encode_result,
-)
-from diamond.runtime.federation.study import (
-    Study,
-    check_site_scheme,
-    plan_study,
-)
+from diamond.runtime.federation.results import decode_result, encode_result
+from diamond.runtime.federation.study import Study, check_site_scheme, plan_study
 from diamond.runtime.federation.summaries import make_stand_in
 from diamond.runtime.federation.transport import SiteTransport
 from diamond.runtime.islands.check import find_group_problem
@@ -123,23 +116,13 @@ def serve_sites(
             reception.receive(POLL_SECONDS)
         study = study or _plan(scheme, record, options, progress)
         if record.result is None:
-            transport = SiteTransport(
-                study,
-                reception,
-                record,
-                run.path,
-                num_to_start,
-                min_sites,
-                options.patience,
-                progress.note,
-            )
             record.meta = describe_session(study.session)
             result = _train(
-                study, transport, record, run, min_sites, signals, options, progress
+                study, reception, run, min_sites, signals, options, progress
             )
             record.result, record.has_model, record.served = result, False, []
             record.write(run.path)
-        Handover(study, reception, record, run, progress.note).run(
+        Handover(study, reception, run).run(
             lambda: authority.list_admitted().values(),
             lambda: bool(signals),
             options.patience,
@@ -204,8 +187,7 @@ def _plan(
 
 def _train(
     study: Study,
-    transport: SiteTransport,
-    record: Record,
+    reception: Reception,
     run: RunDirectory,
     min_sites: int,
     signals: Sequence[int],
@@ -213,7 +195,8 @@ def _train(
     progress: Progress,
 ) -> dict[str, Any]:
     """Leads the rounds to the end of the run, and returns its result as JSON."""
-    scheme = study.session.scheme
+    scheme, record = study.session.scheme, reception.record
+    transport = SiteTransport(study, reception, min_sites, options.patience)
     saved_steps = [step for step, _ in record.saved]
 
     def should_stop() -> bool:

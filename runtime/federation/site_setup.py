@@ -59,9 +59,13 @@ class SiteSetup:
         scheme = self.scheme
         has_scan = isinstance(scheme.data, Table) and has_private_files(scheme)
 
+        def check(study: Study) -> None:
+            total = study.estimate_sent_bytes()
+            check_run(study.session.scheme, self.policies.values(), total)
+
         def show(preview: Preview) -> None:
             if preview is not None:
-                self._check(preview[1])
+                check(preview[1])
             ask_consent(preview)
 
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:
@@ -83,7 +87,7 @@ class SiteSetup:
             except ValueError:
                 require(False, "the use of malformed counts")
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
-        self._check(study)
+        check(study)
         preflight(study.session, self.note, self._num_sites)
         return study
 
@@ -117,10 +121,6 @@ class SiteSetup:
 
     def _plan(self, data: Dataset, note: LogFn) -> Study:
         return plan_study(self.scheme, self.root, data, note, is_traced=False)
-
-    def _check(self, study: Study) -> None:
-        scheme, total = study.session.scheme, study.estimate_sent_bytes()
-        check_run(scheme, self.policies.values(), total)
 
     def _gather(self, link: Link, kind: str, value: Any) -> list[Any]:
         link.send(Message({"kind": kind, "value": value}))

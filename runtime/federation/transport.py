@@ -9,9 +9,7 @@ import math
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.expectations import (
@@ -21,7 +19,6 @@ from diamond.runtime.federation.expectations import (
 )
 from diamond.runtime.federation.pieces import PIECE, Pieces
 from diamond.runtime.federation.reception import Guest, Reception
-from diamond.runtime.federation.record import Record
 from diamond.runtime.federation.relay import Relay
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Message
@@ -72,28 +69,16 @@ class SiteTransport:
 
     Args:
         study: What is trained.
-        reception: Checks and delivers the sites' messages.
-        record: Says which checkpoints count, and receives new ones.
-        run_dir: Where `record` is saved.
-        num_to_start: Sites with which the run may take its first step.
-        min_sites: Sites with which it goes on.
+        reception: Delivers the sites' messages, and has the record of checkpoints.
+        min_sites: Sites with which the run goes on.
         patience: Seconds after which a site that owes an answer is dropped.
-        note: Receives messages for the user.
     """
 
     def __init__(
-        self,
-        study: Study,
-        reception: Reception,
-        record: Record,
-        run_dir: Path,
-        num_to_start: int,
-        min_sites: int,
-        patience: float,
-        note: Callable[[str], None],
+        self, study: Study, reception: Reception, min_sites: int, patience: float
     ) -> None:
-        self._study, self._reception, self._note = study, reception, note
-        self._record, self._run_dir, self._num_to_start = record, run_dir, num_to_start
+        self._study, self._reception = study, reception
+        self._record, self._note = reception.record, reception.note
         self._min_sites, self._patience = min_sites, patience
         self._expectations = RoundExpectations(study)
         self._relay = Relay()
@@ -123,7 +108,7 @@ class SiteTransport:
         self._history, self._save_time = secrets.token_hex(8), self.now()
         self._step, self._is_timed = step, False
         if step == 0:
-            return ready if len(ready) >= self._num_to_start else []
+            return ready if len(ready) >= self._reception.num_to_start else []
         entry = [step, self._record.find_history(step)]
         holders = [m for m in ready if entry in (self._members[m].guest.saved or [])]
         if not holders:
@@ -278,7 +263,7 @@ class SiteTransport:
         self._record.add_saved(
             site.instruction.step, site.history, site.instruction.best_step
         )
-        self._record.write(self._run_dir)
+        self._reception.save_record()
         return True
 
     def _deliver_evaluations(self, member: int) -> None:

@@ -2,4 +2,3 @@
 
 from diamond.runtime.policy.disclosure import describe_metrics as describe_metrics
 from diamond.runtime.policy.disclosure import describe_statistics as describe_statistics
-from diamond.runtime.policy.ledger import Ledger as Ledger

@@ -17,13 +17,13 @@ from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.policy.evaluations import (
+from diamond.runtime.policy.ledger import Ledger
+from diamond.runtime.policy.sent_bytes import (
     averages_after,
     count_average_bytes,
     count_averages,
+    make_byte_counter,
 )
-from diamond.runtime.policy.ledger import Ledger
-from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.storage.run_layout import LEDGER_FILE
 
 

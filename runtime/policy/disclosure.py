@@ -14,10 +14,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.site_summaries import shares_class_counts
 from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.policy.evaluations import (
-    count_average_bytes,
-    count_averages,
-)
+from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
 
 MAX_LISTED_NAMES = 12
 

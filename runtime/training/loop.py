@@ -101,15 +101,9 @@ def train(
         log: MetricsLog | NullMetricsLog = NullMetricsLog()
         with fail_together(peers):
             if peers.rank == 0:
-                log = stack.enter_context(
-                    MetricsLog(
-                        run.metrics,
-                        step,
-                        engine.count_bytes,
-                        log_to,
-                        engine.describe_step,
-                    )
-                )
+                count, describe = engine.count_bytes, engine.describe_step
+                log = MetricsLog(run.metrics, step, count, log_to, describe)
+                stack.enter_context(log)
                 if name is not None:
                     run.write_info(name, schedule.total_steps, schedule.stop)
         if not changes:  # Otherwise the checkpoint needs the inputs that it has.

@@ -13,16 +13,13 @@ import jax
 
 from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import (
-    find_adaptive_period,
-)
+from diamond.dsl.vocabulary.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
-from diamond.runtime.checkpoints import CheckpointReader, abstract_state
+from diamond.runtime.checkpoints import abstract_state
 from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.policy.daily_limit import collect_policies, enforce_policies
 from diamond.runtime.policy.disclosure import count_loss_steps
 from diamond.runtime.processes.elastic import check_partition
@@ -152,8 +149,8 @@ def _train_student(
     progress.note(f"distilling the ensemble of step {step:,} into one model")
     # The training loop does not return its state, so read it back from the checkpoint.
     abstract = abstract_state(engine.init(jax.random.key(scheme.train.seed)))
-    state = CheckpointReader(store.run.checkpoints, peers=peers).restore(step, abstract)
-    with wrap_value_errors():
+    state = store.checkpoints.restore(step, abstract)
+    with failures.wrap_value_errors():
         student = engine.distill(session, state)
     name, options = student_of(scheme).name, student_of(scheme).train
     # The directory is named after `step`, so training the ensemble further starts a new

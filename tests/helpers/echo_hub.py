@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
-from diamond.runtime.federation.network.site import connect, enroll
+from diamond.runtime.federation.network.site import Connection, enroll
 from diamond.runtime.islands.messages import Message
 from tests.helpers.hubs import allow, serving
 
@@ -27,7 +27,7 @@ def run_hub(folder, address):
 
 
 def run_site(folder, invitation):
-    with connect(enroll(invitation, folder), timeout=TIMEOUT, check=allow) as link:
+    with Connection(enroll(invitation, folder), timeout=TIMEOUT, check=allow) as link:
         print(link.num_sent_bytes, flush=True)
         for line in sys.stdin:
             count, size = map(int, line.split())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.hub import Hub
-from diamond.runtime.federation.network.site import connect, enroll
+from diamond.runtime.federation.network.site import Connection, enroll
 from diamond.runtime.islands.messages import Message
 
 TIMEOUT = 60.0  # Only a failing test waits for it.
@@ -38,7 +38,7 @@ class Served:
     @contextlib.contextmanager
     def connected(self, identity, timeout=TIMEOUT, check=allow):
         """Yields both ends of a connection: the site's link and the hub's number."""
-        with connect(identity, timeout=timeout, check=check) as link:
+        with Connection(identity, timeout=timeout, check=check) as link:
             link.send(HELLO)
             while isinstance((event := self.hear()).content, str):
                 pass

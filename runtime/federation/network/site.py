@@ -15,20 +15,10 @@ from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates, rpc
 from diamond.runtime.federation.network.addresses import find_proxy, parse_address
 from diamond.runtime.federation.network.causes import explain_failure
-from diamond.runtime.federation.network.errors import RefusedError as RefusedError
-from diamond.runtime.federation.network.errors import (
-    UnreachableError as UnreachableError,
-)
-from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.invitation import Invitation as Invitation
-from diamond.runtime.federation.network.invitation import (
-    read_invitation as read_invitation,
-)
+from diamond.runtime.federation.network.errors import RefusedError, clean_text
+from diamond.runtime.federation.network.invitation import Invitation, read_invitation
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.stream import ClosedError, Stream
-from diamond.runtime.federation.network.stream import (
-    estimate_sent_bytes as estimate_sent_bytes,
-)
 from diamond.runtime.islands.messages import Layouts, Message
 from diamond.runtime.storage import files
 
@@ -179,7 +169,19 @@ class _Line:
 
 
 class Connection:
-    """A `Link` to the coordinator. Leaving the `with` block delivers what is queued."""
+    """A `Link` to the coordinator. Leaving the `with` block delivers what is queued.
+
+    Args:
+        identity: What `enroll` returns.
+        timeout: Seconds of silence after which the connection is lost.
+        check: Called on the connection's own thread before a message's arrays are
+            allocated. It raises `ValueError`, with a phrase to follow "the
+            coordinator", to end the connection.
+
+    Raises:
+        UnreachableError: If the coordinator cannot be reached now.
+        RefusedError: If it refuses this site, or has another fingerprint.
+    """
 
     def __init__(
         self,
@@ -265,25 +267,3 @@ class Connection:
             error: Exception = ending
             return error
         return ConnectionError(f"lost {coordinator}: {reason}")
-
-
-def connect(
-    identity: Identity,
-    *,
-    timeout: float,
-    check: Callable[[dict[str, Any], Layouts], None],
-) -> Connection:
-    """Returns a connection that the coordinator has admitted.
-
-    Args:
-        identity: What `enroll` returns.
-        timeout: Seconds of silence after which the connection is lost.
-        check: Called on the connection's own thread before a message's arrays are
-            allocated. It raises `ValueError`, with a phrase to follow "the
-            coordinator", to end the connection.
-
-    Raises:
-        UnreachableError: If the coordinator cannot be reached now.
-        RefusedError: If it refuses this site, or has another fingerprint.
-    """
-    return Connection(identity, timeout, check)

@@ -18,7 +18,7 @@ from diamond.runtime.federation.expectations import Expectations, Expected
 from diamond.runtime.federation.guard import GuardedLink
 from diamond.runtime.federation.meter import Meter
 from diamond.runtime.federation.protocol import PolicyError, QuotaError
-from diamond.runtime.federation.site_file import SiteFile, read_site_file
+from diamond.runtime.federation.record import SiteFile, read_site_file
 from diamond.runtime.federation.study import check_site_scheme, plan_study
 from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction

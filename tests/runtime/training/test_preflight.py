@@ -155,6 +155,15 @@ def test_held_out_examples_that_the_loss_cannot_take_are_refused(start):
         start(arrays("odd"), "loss = pairing")
 
 
+def test_a_site_holds_the_plan_against_its_total_before_it_sends(tmp_path):
+    policies, link = {tmp_path / "sent": diamond.Policy(bytes=10)}, Echo()
+    scheme = load("digits { batch = 8 }", "", "mlp { width = 4; layers = 1 }")
+    setup = SiteSetup(scheme, 0, tmp_path, policies, True, print)
+    with pytest.raises(InvalidSchemeError, match="would leave this site in 4 steps"):
+        setup.open_study(link, lambda preview: None)
+    assert not link
+
+
 def test_batches_that_vary_are_refused_where_they_are_read(start):
     refusal = pytest.raises(DataError, match="step 1")
     with refusal if start.has_rows else contextlib.nullcontext():

@@ -14,15 +14,13 @@ from cryptography import x509
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import certificates, limits, rpc, site
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.invitation import format_invitation
-from diamond.runtime.federation.network.rpc import grpc
-from diamond.runtime.federation.network.site import (
-    RefusedError,
-    UnreachableError,
-    connect,
-    enroll,
+from diamond.runtime.federation.network.errors import RefusedError, UnreachableError
+from diamond.runtime.federation.network.invitation import (
+    format_invitation,
     read_invitation,
 )
+from diamond.runtime.federation.network.rpc import grpc
+from diamond.runtime.federation.network.site import Connection, enroll
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, serving
 
 
@@ -38,7 +36,7 @@ def create(folder, name="study", num_sites=3, address="a.example:7000"):
 
 def assert_refused(run, identity, match, error=RefusedError):
     with pytest.raises(error, match=match):
-        connect(identity, timeout=TIMEOUT, check=allow)
+        Connection(identity, timeout=TIMEOUT, check=allow)
     assert run.hub.receive(0) is None
 
 
@@ -188,7 +186,7 @@ def test_no_site_poses_as_another(run, monkeypatch):
     monkeypatch.setattr(certificates, "sign", forge)
     identity = enroll(format_invitation(invited), run.folder / "forger")
     assert identity.site == 0
-    with connect(identity, timeout=TIMEOUT, check=allow) as link:
+    with Connection(identity, timeout=TIMEOUT, check=allow) as link:
         link.send(HELLO)
         assert run.hear().site == 1
 

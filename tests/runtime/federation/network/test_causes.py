@@ -17,11 +17,8 @@ from diamond.runtime.federation.network.addresses import (
     parse_address,
 )
 from diamond.runtime.federation.network.causes import explain_failure
-from diamond.runtime.federation.network.site import (
-    RefusedError,
-    UnreachableError,
-    connect,
-)
+from diamond.runtime.federation.network.errors import RefusedError, UnreachableError
+from diamond.runtime.federation.network.site import Connection
 from tests.helpers.hubs import (
     allow,
     find_closed_port,
@@ -147,7 +144,7 @@ def test_a_silent_port_is_named(run, monkeypatch):
             run.enroll(1, address)
         identity = dataclasses.replace(identity, address=address)
         with pytest.raises(UnreachableError, match=r"does not answer.*firewall"):
-            connect(identity, timeout=0.2, check=allow)
+            Connection(identity, timeout=0.2, check=allow)
 
 
 def test_another_program_on_the_port_is_named(run):
@@ -191,7 +188,7 @@ def test_ipv6_literals_work(tmp_path):
 QUIET = """
 import pathlib, sys
 from tests.helpers.hubs import serving
-from diamond.runtime.federation.network.site import RefusedError
+from diamond.runtime.federation.network.errors import RefusedError
 folder = pathlib.Path(sys.argv[1])
 with serving(folder / "a") as run, serving(folder / "b") as other:
     try:

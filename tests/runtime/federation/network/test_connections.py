@@ -12,11 +12,9 @@ import pytest
 
 from diamond.runtime.failures import PortInUseError, SetupError
 from diamond.runtime.federation.network import hub, limits, stream
-from diamond.runtime.federation.network.site import (
-    RefusedError,
-    connect,
-    estimate_sent_bytes,
-)
+from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.network.site import Connection
+from diamond.runtime.federation.network.stream import estimate_sent_bytes
 from diamond.runtime.islands.messages import Message, encode_message
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, forward, listening, serving
 from tests.helpers.transports import wait_until
@@ -55,7 +53,7 @@ def test_a_site_that_leaves_first_delivers_what_is_queued(tmp_path):
 
 def test_a_hub_that_closes_first_delivers_what_is_queued(tmp_path):
     with serving(tmp_path) as run:
-        link = connect(run.enroll(0), timeout=TIMEOUT, check=allow)
+        link = Connection(run.enroll(0), timeout=TIMEOUT, check=allow)
         link.send(HELLO)
         run.hub.send(run.hear().connection, Message({"kind": "last"}, [LARGE]))
     with link:
@@ -68,7 +66,7 @@ def test_a_hub_that_closes_first_delivers_what_is_queued(tmp_path):
 
 def test_a_closing_hub_gives_up_on_a_site_that_beats_but_does_not_read(tmp_path):
     with serving(tmp_path) as run:
-        link = connect(run.enroll(0), timeout=TIMEOUT, check=allow)
+        link = Connection(run.enroll(0), timeout=TIMEOUT, check=allow)
         link.send(HELLO)
         number = run.hear().connection
         for _ in range(limits.MAX_UNREAD_MESSAGES + 1):
@@ -154,7 +152,7 @@ def test_a_second_connection_replaces_the_first(tmp_path):
         identity = run.enroll(0)
         with (
             run.connected(identity) as (first, number),
-            connect(identity, timeout=TIMEOUT, check=allow) as second,
+            Connection(identity, timeout=TIMEOUT, check=allow) as second,
         ):
             second.send(HELLO)
             assert run.hear() == (number, 0, "was replaced by a newer connection")
@@ -262,7 +260,7 @@ def test_reconnecting_leaves_nothing_behind(tmp_path):
 def test_more_sites_than_a_default_pool_has_threads(tmp_path):
     with serving(tmp_path, sites=40) as run:
         links = [
-            connect(run.enroll(i), timeout=TIMEOUT, check=allow) for i in range(40)
+            Connection(run.enroll(i), timeout=TIMEOUT, check=allow) for i in range(40)
         ]
         for link in links:
             link.send(HELLO)
