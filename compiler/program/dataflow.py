@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 from jax.extend import core
 
+from diamond.compiler.compat import unwrap_jaxpr
+
 SizeFn = Callable[[Any], int]  # Maps a jaxpr variable to its size in bytes.
 
 # Primitives whose outputs share the memory of their inputs.
@@ -108,11 +110,6 @@ def build_graph(jaxpr: core.Jaxpr, count_bytes: SizeFn) -> Graph:
     for var in results:
         env[var].is_result = True
     return Graph(ops, env, {env[var] for var in results if var not in reshaped_vars})
-
-
-def unwrap_jaxpr(jaxpr: Any) -> Any:
-    """Returns the `Jaxpr` inside a `ClosedJaxpr`, or a plain `Jaxpr` unchanged."""
-    return getattr(jaxpr, "jaxpr", jaxpr)
 
 
 def _flatten_jaxpr(

@@ -22,14 +22,8 @@ from typing import Any
 import jax
 from jax.extend import core
 
-from diamond.compiler.compat import count_scan_operands
-from diamond.compiler.program.dataflow import (
-    ArrayNode,
-    OpNode,
-    SizeFn,
-    build_graph,
-    unwrap_jaxpr,
-)
+from diamond.compiler.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.program.dataflow import ArrayNode, OpNode, SizeFn, build_graph
 
 
 def _parse_names(text: str) -> frozenset[str]:
