@@ -13,12 +13,11 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from itertools import accumulate
 from typing import NamedTuple, TypeAlias
 
 from diamond.dsl.check.checker import check_file, locate_finding
-from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.domains import read_domains
 from diamond.dsl.legality import Finding, LegalityError, check_legality
@@ -29,13 +28,12 @@ from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.syntax.spans import shift_spans
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.vary import Domain
 
 SchemeAndWarnings: TypeAlias = tuple[Scheme, tuple[Diagnostic, ...]]
 OVERRIDE_FLAG = "--set"
 # Warnings about a schedule that outlasts the run, and about a setting without effect.
 RUN_LENGTH_CODES = ("D053", "D066")
-
-_check_file = partial(check_file, read_domains=read_domains)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,25 +69,23 @@ class SourceMap:
             return diagnostic
         index = self.source_index(diagnostic.span)
         offset = self.start_offsets()[index]
-        labels = []
-        help_lines = [diagnostic.help] if diagnostic.help else []
+        span, labels = shift_spans(diagnostic.span, -offset), []
         for label in diagnostic.labels:
             label_index = self.source_index(label.span)
             if label_index == index:
                 labels.append(shift_spans(label, -offset))
                 continue
-            # A diagnostic quotes only one text, so a label in another text is moved to
-            # the help line.
+            # A diagnostic quotes only one text, so a label in another names its place.
+            # In the help line, an override would read as advice.
             if label_index == 0:
                 location = self.file.format_location(label.span.start)
             else:
                 location = f"`{OVERRIDE_FLAG} {self.overrides[label_index - 1].text}`"
-            help_lines.append(f"{label.message}: {location}")
+            labels.append(Label(span, f"{label.message} (from {location})"))
         return replace(
             diagnostic,
-            span=shift_spans(diagnostic.span, -offset),
-            labels=tuple(labels),
-            help="; ".join(dict.fromkeys(help_lines)) or None,
+            span=span,
+            labels=tuple(dict.fromkeys(labels)),
             source=self.overrides[index - 1] if index > 0 else None,
         )
 
@@ -176,15 +172,22 @@ def load_stored(text: str, name: str = "<text>") -> Scheme:
     file, errors = parse(source)
     if file is None or errors:
         raise SchemeError(errors, source)
-    scheme, diagnostics, _ = _check_file(file, source, is_stored=True)
+    scheme, diagnostics, _ = check_file(
+        file, source, is_stored=True, read_domains=read_domains
+    )
     if scheme is None:
         raise SchemeError(diagnostics, source)
     return scheme
 
 
-def load_source(source: Source, overrides: Sequence[str] = ()) -> LoadResult:
-    """Like `load_scheme`, but takes a source and also returns its source map."""
-    return check_parsed(parse_with_overrides(source, overrides))
+def load_source(
+    source: Source, overrides: Sequence[str] = (), vary: tuple[Domain, ...] = ()
+) -> LoadResult:
+    """Like `load_scheme`, but takes a source and also returns its source map.
+
+    `vary` from an earlier load saves reading the file again for each of its values.
+    """
+    return check_parsed(parse_with_overrides(source, overrides), vary)
 
 
 class ParsedSource(NamedTuple):
@@ -221,11 +224,12 @@ def parse_with_overrides(source: Source, overrides: Sequence[str]) -> ParsedSour
     return ParsedSource(file, source_map, errors, error_spans)
 
 
-def check_parsed(parsed: ParsedSource) -> LoadResult:
+def check_parsed(parsed: ParsedSource, vary: tuple[Domain, ...] = ()) -> LoadResult:
     """Does the second half of `load_source`, and raises the errors of both."""
     file, source_map, errors, gaps = parsed
     source = source_map.file
-    scheme, diagnostics, spans = _check_file(file, source, gaps)
+    read = (lambda file, ctx: vary) if vary else read_domains
+    scheme, diagnostics, spans = check_file(file, source, gaps, read_domains=read)
     source_map = replace(source_map, spans=spans)
     relevant = [d for d in diagnostics if not _is_due_to_shortened_run(d, source_map)]
     ordered = sorted([*errors, *relevant], key=lambda d: d.span or Span(0, 0))

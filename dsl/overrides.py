@@ -201,7 +201,7 @@ def _set_in_block(
     elif axis is not None:
         axes = [block.over.text for block in blocks.values() if block.over]
         _reject_path(f"the scheme has no `replicas over {axis.text}`", axis, axes)
-    elif form.term and (form.body == "settings" or find_field(form.term, rest[0].text)):
+    elif form.term and form.body in ("settings", "links"):
         # All settings have defaults, so a missing block can simply be created.
         block = tree.Block(word, label=None, over=None, statements=(), span=word.span)
     else:
@@ -266,12 +266,19 @@ def _set_statement(
         default = find_preset_value(block, key) or build_default_node(field, key)
         value = _set_in_value(file, default, rest, values[0], family)
         new = tree.Setting(key, value, key.span.to(value.span))
+    elif form.body == "links" and not rest and _has_axis(file, key.text):
+        new = tree.LinkSetting(key, values, key.span.to(values[-1].span))
     else:
-        # An override may add a setting, but not an axis, a link or a strategy.
+        # An override may add a setting or a whole link, but no axis or strategy.
         nouns = {"axes": "axis", "links": "link", "strategies": "strategy over"}
         message = f"the scheme has no {nouns[form.body]} `{key.text}`"
         _reject_path(message, key, [name for name in statements if name])
     return replace(block, statements=_replace_node(block.statements, old, new))
+
+
+def _has_axis(file: tree.File, name: str) -> bool:
+    mesh = file.find_block("mesh")
+    return mesh is not None and name in map(get_statement_key, mesh.statements)
 
 
 def _set_in_link(

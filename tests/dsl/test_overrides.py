@@ -95,6 +95,21 @@ def test_constants_axes_and_links() -> None:
     assert scheme.hardware == (Link("site", 2e9, 5e-6),)
 
 
+def test_an_axis_gets_a_link_with_or_without_the_block() -> None:
+    link, text = Link("host", 1e9, 1e-3), "hardware.host=1 Gbit/s, 1 ms"
+    assert load(text).hardware == (Link("site", 1e9, 0.03), link)
+    bare = "mesh { host = 2 }; replicas over host { }"
+    assert load_text(bare, overrides=[text])[0].hardware == (link,)
+
+
+def test_help_does_not_repeat_an_override() -> None:
+    text = "mesh { a = 2 }; replicas over a { consistency = local(every = 10) }"
+    override = "replicas.a.consistency.every=7"
+    _, [warning] = load_text(text + "; train { steps = 100 }", overrides=[override])
+    assert (warning.code, warning.help) == ("D063", None)
+    assert warning.labels[0].message.endswith(f"(from `--set {override}`)")
+
+
 def test_parts_of_a_link() -> None:
     assert load("hardware.site.latency=1 s").hardware == (Link("site", 1e9, 1.0),)
     assert load("hardware.site.bandwidth=1 GB/s").hardware == (Link("site", 8e9, 0.03),)
@@ -184,7 +199,8 @@ def test_the_last_of_two_counts() -> None:
         ("replicas.host=int8", "D071", "host"),
         ("mesh.hots=3", "D071", "hots"),
         ("mesh.host.size=3", "D071", "size"),
-        ("hardware.host=1 Gbit/s", "D071", "host"),
+        ("hardware.hots=1 Gbit/s", "D071", "hots"),
+        ("hardware.host.latency=1 ms", "D071", "host"),
         ("hardware.site.speed=1 Gbit/s", "D071", "speed"),
         ("parallelism.host.stage=3", "D071", "parallelism"),
         ("train.steps.more=3", "D071", "more"),
@@ -238,12 +254,10 @@ def test_an_override_may_take_part_in_an_error_of_the_file() -> None:
     [found] = refusals("mesh.host=3")
     assert found.code == "D044"
     assert found.source is None
-    assert found.help is not None
-    assert "`--set mesh.host=3`" in found.help
+    assert any("`--set mesh.host=3`" in label.message for label in found.labels)
 
 
 def test_a_part_of_the_file_may_take_part_in_an_error_of_an_override() -> None:
     [found] = refusals("data.batch=63")
     assert found.source is not None
-    assert found.help is not None
-    assert "<text>:8:15" in found.help
+    assert any("<text>:8:15" in label.message for label in found.labels)

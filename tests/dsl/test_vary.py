@@ -6,7 +6,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.holes import find_holes
-from diamond.dsl.load import load_stored, load_text
+from diamond.dsl.load import load_source, load_stored, load_text
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import Choice, Range, Scheme
 from diamond.runtime.planning.decisions import list_decisions
@@ -161,3 +161,11 @@ def test_domains_from_python_are_checked():
         Range(LR, 1.0, 0.1)
     with pytest.raises(TypeError, match="Range or Choice"):
         Scheme("a", vary=[LR])
+
+
+def test_domains_that_are_known_are_not_tried_again(monkeypatch) -> None:
+    source = Source("a", "model mlp { }\nvary { model.width = [8, 16] }")
+    start = load_source(source).scheme
+    expected = load_source(source, ["model.width=16"]).scheme
+    monkeypatch.delattr("diamond.dsl.domains.read_unchecked")
+    assert load_source(source, ["model.width=16"], start.vary).scheme == expected
