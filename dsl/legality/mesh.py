@@ -201,8 +201,8 @@ def _check_implemented(
     row = next(row for row in FAMILIES[family] if row.term is type(term))
     if not row.is_implemented:
         message = f"`{row.name}` is part of the language"
-        expected = join_words(alternatives) or None
-        yield Finding("D035", message, path, expected, is_unbuilt=True)
+        others = join_words(alternatives) or None
+        yield Finding("D035", message, path, others, is_unbuilt=True)
     for field in list_fields(type(term)):
         value = getattr(term, field.name)
         # An argument can itself be a term, e.g. the outer optimizer of `local`.
