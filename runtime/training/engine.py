@@ -14,7 +14,6 @@ import jax
 
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan import Plan, TensorSpec
-from diamond.compiler.plan.exchanges import Course
 from diamond.runtime.checkpoints.identity import Meta
 from diamond.runtime.data import Batch, Dataset, Prefetcher
 from diamond.runtime.data.dataset import ALL_ROWS
@@ -137,19 +136,26 @@ class Engine(Protocol):
 
 
 class Backend(Engine, Protocol):
-    """An engine with what its wrappers need. A member is one of several models."""
+    """Adapts `core`, a program or a reference engine, for the loop and for wrappers.
 
-    def periods(self, state: Any) -> Course:
-        """Returns `(first step, period)` for each known change of the period."""
+    A member is one of several models.
+    """
+
+    core: Any
+
+    def init(self, key: jax.Array) -> Any:
+        return self.core.init(key)
+
+    def is_compiled(self, state: Any) -> bool:
+        return bool(self.core.is_compiled(state))
+
+    def step(self, state: Any, batch: Any) -> tuple[Any, Outputs]:
+        state, outputs = self.core.step(state, batch)
+        return state, outputs
 
     def recount_bytes(self, state: Any) -> None:
         """Has `count_bytes` go by the periods that are chosen up to `state`."""
-
-    def evaluate_members(self, state: Any, examples: Batch) -> list[Metrics]:
-        """Returns the metrics of each member."""
-
-    def copy_member(self, state: Any, source: int, targets: Sequence[int]) -> Any:
-        """Gives some members all state of another one."""
+        return
 
     def stack_optimizers(self, state: Any) -> Any:
         """Returns the optimizer's state as arrays `[members, ...]`."""

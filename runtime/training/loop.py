@@ -198,23 +198,19 @@ class _Loop:
         rate = (step - first_step) / self.loss_tracker.stopwatch.total_seconds
         if step == first_step:
             checkpoints.best_step = self.restorer.find_saved_best(self.controller)
-        evaluations = self.controller.evaluations
-        best = (
-            {} if checkpoints.best_step is None else evaluations[checkpoints.best_step]
-        )
+        best_step = checkpoints.best_step
+        best = {} if best_step is None else self.controller.evaluations[best_step]
         return TrainingResult(
             steps=step,
             loss=self.log.last_loss,
             metrics=evaluation.overall,
             steps_per_second=rate if step > first_step else None,
             checkpoint=checkpoints.path(step),
-            best_step=checkpoints.best_step,
+            best_step=best_step,
             # Metrics read back from the JSON log have None for non-finite values.
             best_metrics={k: math.nan if v is None else v for k, v in best.items()},
             sites=tuple(evaluation.per_site),
-            **self.engine.conclude(
-                state, self.store.run, checkpoints.best_step or step
-            ),
+            **self.engine.conclude(state, self.store.run, best_step or step),
         )
 
     def _run_steps(self, state: Any) -> tuple[Any, Evaluation]:

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 
 from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.plan.exchanges import Course
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.frozen import find_frozen_tensors
@@ -28,7 +27,6 @@ from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.distillation import compile_student
 from diamond.runtime.training.engine import Backend, Engine, Evaluation
 from diamond.runtime.training.lineage import Numbers
-from diamond.runtime.training.metrics import Metrics
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.site_metrics import evaluate_by_site, open_private_sites
 
@@ -41,28 +39,21 @@ class MeshEngine(Backend):
             but the sites' data is private.
     """
 
+    core: Program
+
     def __init__(self, program: Program, data: Dataset, peers: Peers = ALONE) -> None:
-        self.program, self._data, self._peers = program, data, peers
+        self.core, self._data, self._peers = program, data, peers
         self._private_sites = open_private_sites(program, data, peers)
         self._count_bytes = make_byte_counter(program.plan)
         self.rows, self.frozen_tensors = program.rows, find_frozen_tensors(program.plan)
         self.devices = list(program.mesh.devices.flat)
 
-    def init(self, key: jax.Array) -> State:
-        return self.program.init(key)
-
     def prepare(self, batch: Batch) -> Any:
         # Routed ahead, rows that do not fit let the run save the steps before them.
-        return self.program.shard(batch) if self.program.plan.tables else batch
-
-    def is_compiled(self, state: State) -> bool:
-        return self.program.is_compiled(state)
-
-    def step(self, state: State, batch: Any) -> tuple[State, Mapping[str, Any]]:
-        return self.program.step(state, batch)
+        return self.core.shard(batch) if self.core.plan.tables else batch
 
     def evaluate(self, state: State, examples: Batch) -> Evaluation:
-        program, axis = self.program, self._find_equal_axis(state)
+        program, axis = self.core, self._find_equal_axis(state)
         if self._private_sites:
             params = program.local_params(state, equal_axis=axis)
             return self._private_sites(params, examples)
@@ -72,7 +63,7 @@ class MeshEngine(Backend):
 
     def _find_equal_axis(self, state: State) -> str | None:
         """Returns the axis of the sites if their models need not be averaged now."""
-        scheme = self.program.scheme
+        scheme = self.core.scheme
         axis = find_site_axis(scheme)
         if axis is None or not replicas_agree_after(scheme, int(state.step)):
             return None
@@ -82,12 +73,12 @@ class MeshEngine(Backend):
         return self._count_bytes(step)
 
     def conclude(self, state: State, run: RunDirectory, step: int) -> dict[str, Any]:
-        return {"program": self.program}
+        return {"program": self.core}
 
     def plan_resharding(self, saved: Meta, meta: Meta) -> tuple[Plan, Plan] | None:
         if not is_resharded(saved, meta):
             return None
-        program, saved_scheme = self.program, load_stored(str(saved.get("scheme")))
+        program, saved_scheme = self.core, load_stored(str(saved.get("scheme")))
         # The current model, on the checkpoint's mesh.
         scheme = replace(
             program.scheme,
@@ -100,7 +91,7 @@ class MeshEngine(Backend):
         return plan_scheme(scheme, task, program.executables.batch_shapes), program.plan
 
     def reset_exchanges(self, state: State, paths: set[str]) -> State:
-        plan, executables = self.program.plan, self.program.executables
+        plan, executables = self.core.plan, self.core.executables
         exchanges = [b for b in bind_exchanges(plan) if f"rules/{b.rule_key}" in paths]
         for bound in exchanges:
             if not _are_replicas_equal(plan, state.params, bound.wire.axis):
@@ -120,17 +111,8 @@ class MeshEngine(Backend):
         arrays = arrays._replace(rules=state.rules | arrays.rules)
         return State(state.step, *arrays, average)
 
-    def periods(self, state: State) -> Course:
-        return self.program.periods(state)
-
     def recount_bytes(self, state: State) -> None:
-        self._count_bytes = make_byte_counter(self.program.plan_for(state))
-
-    def evaluate_members(self, state: State, examples: Batch) -> list[Metrics]:
-        return self.program.evaluate_members(state, examples)
-
-    def copy_member(self, state: State, source: int, targets: Sequence[int]) -> State:
-        return self.program.copy_member(state, source, targets)
+        self._count_bytes = make_byte_counter(self.core.plan_for(state))
 
     def stack_optimizers(self, state: State) -> Any:
         return state.optimizer
@@ -140,7 +122,7 @@ class MeshEngine(Backend):
         return state._replace(optimizer=replace_numbers(state.optimizer, stacked))
 
     def distill(self, session: Session, state: State) -> Engine:
-        members = gather_to_host(self.program.executables.consolidate(state))
+        members = gather_to_host(self.core.executables.consolidate(state))
         return compile_student(
             session.scheme, session.task, members, session.data, session.list_devices()
         )

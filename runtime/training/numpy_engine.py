@@ -1,20 +1,19 @@
 """The `Backend` of the reference engine. It only simulates traffic, and logs none."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
 
-from diamond.compiler.plan.exchanges import Course
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.runtime.data import Batch
+from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.reference.state import ReferenceState as State
 from diamond.runtime.training.distillation import make_reference_student
 from diamond.runtime.training.engine import Backend, Engine, Evaluation
 from diamond.runtime.training.lineage import Numbers
-from diamond.runtime.training.metrics import Metrics
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.site_metrics import evaluate_by_site
 
@@ -22,36 +21,17 @@ from diamond.runtime.training.site_metrics import evaluate_by_site
 class NumpyEngine(Backend):
     """Trains a session from its equations, in one process."""
 
+    core: ReferenceEngine
+
     def __init__(self, session: Session) -> None:
-        self.reference, self._session = session.make_reference_engine(), session
-
-    def init(self, key: jax.Array) -> State:
-        return self.reference.init(key)
-
-    def is_compiled(self, state: State) -> bool:
-        return self.reference.is_compiled(state)
-
-    def step(self, state: State, batch: Batch) -> tuple[State, Mapping[str, Any]]:
-        return self.reference.step(state, batch)
+        self.core, self._session = session.make_reference_engine(), session
 
     def evaluate(self, state: State, examples: Batch) -> Evaluation:
-        evaluate = partial(self.reference.evaluate_parts, state, examples)
+        evaluate = partial(self.core.evaluate_parts, state, examples)
         return evaluate_by_site(evaluate, self._session.data, self._session.task)
 
-    def periods(self, state: State) -> Course:
-        return self.reference.periods(state)
-
-    def recount_bytes(self, state: State) -> None:
-        return None
-
-    def evaluate_members(self, state: State, examples: Batch) -> list[Metrics]:
-        return self.reference.evaluate_members(state, examples)
-
-    def copy_member(self, state: State, source: int, targets: Sequence[int]) -> State:
-        return self.reference.copy_member(state, source, targets)
-
     def stack_optimizers(self, state: State) -> Any:
-        shape = self.reference.num_models, -1
+        shape = self.core.num_models, -1
         return jax.tree.map(lambda *x: np.stack(x).reshape(shape), *state.optimizer)
 
     def write_numbers(self, state: State, numbers: Sequence[Numbers]) -> State:
@@ -61,7 +41,7 @@ class NumpyEngine(Backend):
         return state._replace(optimizer=tuple(optimizers))
 
     def distill(self, session: Session, state: State) -> Engine:
-        members = jax.tree.map(lambda *x: np.stack(x), *self.reference.models(state))
+        members = jax.tree.map(lambda *x: np.stack(x), *self.core.models(state))
         return make_reference_student(
             session.scheme, session.task, members, session.data
         )

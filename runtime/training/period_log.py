@@ -40,7 +40,7 @@ class PeriodLog(Wrapper):
 
     def begin_step(self, state: Any, pause: Pause) -> Any:
         engine, step = self.engine, int(state.step)
-        if (course := engine.periods(state)) != self._course:
+        if (course := engine.core.periods(state)) != self._course:
             self._course = course
             engine.recount_bytes(state)
         period = self._find_period(step)

@@ -187,7 +187,7 @@ class Selection(Wrapper):
             if num_examples < self._num_held_out:
                 rows = np.arange(num_examples) * self._num_held_out // num_examples
                 examples = {name: array[rows] for name, array in examples.items()}
-            members = self.engine.evaluate_members(state, examples)
+            members = self.engine.core.evaluate_members(state, examples)
             # Moments can overflow before the weights do.
             finite = gather_to_host(_are_finite(self.engine.stack_optimizers(state)))
             for metrics, is_finite in zip(members, finite, strict=True):
@@ -221,7 +221,7 @@ class Selection(Wrapper):
         # Even if few members are left to copy, a round sends what the plan says.
         for source in (ranking * self._count)[: self._count]:
             targets = [member for member in sources if sources[member] == source]
-            state = self.engine.copy_member(state, source, targets)
+            state = self.engine.core.copy_member(state, source, targets)
         for member, source in sources.items():
             rng = np.random.default_rng([self._seed, step, member])
             old, distance = numbers[source], self._config.perturb

@@ -12,7 +12,6 @@ from pathlib import Path
 import jax
 
 from diamond.dsl.vocabulary import Policy
-from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
@@ -74,8 +73,7 @@ def run_session(
     """
     scheme, peers = session.scheme, session.peers
     assert session.engine is not None
-    regime = find_regime(scheme.model)
-    if may_change and not regime.has_gradients:
+    if may_change and not session.regime.has_gradients:
         raise failures.SetupError(
             "--change has no meaning for learning by sums, whose result does not "
             "depend on earlier runs: omit it, and choose another output directory"
@@ -118,7 +116,7 @@ def run_session(
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         engine = open_engine(session, progress.note)
         store = open_store(session, run, progress.note, session.engine, engine)
-        if not regime.has_gradients:
+        if not session.regime.has_gradients:
             store.meta["way_out"] = "choose another output directory"
         if session.has_user_metrics and not count_held_out(session.data):
             progress.note("warning: `metrics` have no effect, as no data is held out")

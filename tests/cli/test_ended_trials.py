@@ -133,6 +133,6 @@ def test_a_long_trial_is_not_pruned_for_being_less_far(sweep):
 
 @pytest.mark.slow
 def test_a_comparison_names_the_setting_that_a_batch_exceeds(call):
-    Path("a.diamond").write_text(CLICKS)
+    Path("a.diamond").write_text(f"{CLICKS}hardware {{ device = a100 }}")
     code, _, err = call("compare", "a.diamond", "--to", "loss=0.01", "--seeds", "1")
     assert (code, "in step 1, " in err, "`capacity" in err) == (3, True, True), err
