@@ -48,9 +48,6 @@ from diamond.runtime.data.site_summaries import (
     combine_local_sites,
     list_local_sites,
 )
-from diamond.runtime.data.site_summaries import (
-    gather_site_metadata as gather_site_metadata,
-)
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.table.scans import check_scan
 from diamond.runtime.failures import DataError

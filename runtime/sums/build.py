@@ -10,15 +10,26 @@ import numpy as np
 from diamond.dsl import plugins
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.plugins import PluginSums
-from diamond.dsl.vocabulary.sums import Logistic
+from diamond.dsl.vocabulary.sums import Components, Factors, KMeans, Linear, Logistic
 from diamond.dsl.vocabulary.tables import find_term
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.sums.columns import describe_columns
-from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums
+from diamond.runtime.sums.components import components
+from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums, SumsFactory
+from diamond.runtime.sums.factors import factors
+from diamond.runtime.sums.kmeans import kmeans
 from diamond.runtime.sums.passes import Passes
-from diamond.runtime.sums.tables import MODELS
+from diamond.runtime.sums.regression import regression
+
+MODELS: dict[type, SumsFactory] = {
+    Linear: regression,
+    Logistic: regression,
+    KMeans: kmeans,
+    Components: components,
+    Factors: factors,
+}
 
 
 def sums(

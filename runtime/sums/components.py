@@ -34,11 +34,8 @@ def components(term: Components, columns: Columns, tolerance: float) -> Sums:
         return {name: np.zeros(shape) for name, shape in shapes.items()}
 
     def statistics(params: Arrays, rows: Rows) -> Arrays:
-        return {
-            "gram": moments.pack_gram(
-                moments.augment(rows.x, params["mean"]), rows.weights
-            )
-        }
+        design = moments.augment(rows.x, params["mean"])
+        return {"gram": moments.pack_gram(design, rows.weights)}
 
     def update(params: Arrays, totals: Arrays) -> Arrays:
         gram = moments.unpack_gram(totals["gram"])
@@ -51,10 +48,8 @@ def components(term: Components, columns: Columns, tolerance: float) -> Sums:
         # LAPACK keeps the digits of small eigenvalues if the large columns come first.
         order = np.argsort(-spread)
         values, vectors = np.linalg.eigh(scatter[np.ix_(order, order)])
-        values, vectors = (
-            np.maximum(values[::-1], 0),
-            vectors[np.argsort(order), ::-1].T[:rank],
-        )
+        values = np.maximum(values[::-1], 0)
+        vectors = vectors[np.argsort(order), ::-1].T[:rank]
         largest = vectors[np.arange(rank), np.abs(vectors).argmax(1)]
         unbiased = columns.num_rows / max(columns.num_rows - 1, 1)
         return {

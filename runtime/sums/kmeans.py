@@ -75,10 +75,8 @@ def kmeans(term: KMeans, columns: Columns, tolerance: float) -> Sums:
         is_still = np.abs(moves).max() <= tolerance * radius + rounding
         errors = totals["errors"] - np.sum(moves * totals["offsets"], 1)
         is_wide = errors > 1e-9 * totals["errors"] + sizes * rounding**2
-        empty, wide = (
-            np.flatnonzero(sizes == 0),
-            np.argsort(-errors * is_wide)[: is_wide.sum()],
-        )
+        empty = np.flatnonzero(sizes == 0)
+        wide = np.argsort(-errors * is_wide)[: is_wide.sum()]
         if len(empty) and not len(wide) and is_still:
             raise FitError(
                 f"the rows have only {shape[0] - len(empty):,} distinct values of "
@@ -87,21 +85,15 @@ def kmeans(term: KMeans, columns: Columns, tolerance: float) -> Sums:
             )
         for new, old in zip(empty, wide, strict=False):
             direction = params["directions"][new] * np.sqrt(totals["squares"])
-            nudge = (
-                0.1
-                * np.sqrt(errors[old] / sizes[old])
-                * direction
-                / np.linalg.norm(direction)
-            )
+            length = 0.1 * np.sqrt(errors[old] / sizes[old])
+            nudge = length * direction / np.linalg.norm(direction)
             centers[new], centers[old] = centers[old] + nudge, centers[old] - nudge
         is_done = np.array(is_still and not len(empty), float)
         return params | {"centers": centers, "sizes": sizes, "is_done": is_done}
 
     def predict(params: Any, x: jax.Array) -> jax.Array:
-        centers = params["centers"]
-        return jnp.argmin(
-            jnp.sum(centers**2, 1) / 2 - (x - params["mean"]) @ centers.T, 1
-        )
+        centers, x = params["centers"], x - params["mean"]
+        return jnp.argmin(jnp.sum(centers**2, 1) / 2 - x @ centers.T, 1)
 
     def measure(params: Any, batch: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         nearest = jnp.asarray(params["centers"])[predict(params, batch["x"])]

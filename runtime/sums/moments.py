@@ -47,9 +47,8 @@ def split_gram(center: Array, gram: Array) -> tuple[Moments, Array]:
     weight, sums = gram[0, 0], gram[0, 1:]
     moments = find_moments(center, weight, sums, np.diag(gram)[1:])
     varies = moments.spread > 0
-    return moments, (gram[1:, 1:] - np.outer(sums, sums / weight)) * varies * varies[
-        :, None
-    ]
+    scatter = gram[1:, 1:] - np.outer(sums, sums / weight)
+    return moments, scatter * varies * varies[:, None]
 
 
 def augment(x: Array, center: Array) -> Array:

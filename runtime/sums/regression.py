@@ -43,11 +43,8 @@ def regression(term: Linear | Logistic, columns: Columns, tolerance: float) -> S
         if not params["spread"].all():  # Other rows may vary in a column left out.
             return None
         kept = {name: params[name] for name in ("center", "spread", "weights")}
-        return (
-            sums.init(0)
-            | kept
-            | {"num_steps": np.ones(()), "objective": np.array(1e300)}
-        )
+        fresh = {"num_steps": np.ones(()), "objective": np.array(1e300)}
+        return sums.init(0) | kept | fresh
 
     return start_from_sample(sums, _build(term, columns, ROUGH_TOLERANCE), carry_over)
 

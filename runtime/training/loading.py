@@ -10,7 +10,8 @@ from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.open_scheme import gather_site_metadata, open_scheme_data
+from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.data.site_summaries import gather_site_metadata
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors

@@ -4,8 +4,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from diamond.runtime.sums.build import MODELS
 from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums
-from diamond.runtime.sums.tables import MODELS
 
 
 class Fit(NamedTuple):

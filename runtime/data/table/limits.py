@@ -38,8 +38,6 @@ def scan_within_limits(
         _check_header(table, used)
     if limits.min_rows > 1 or limits.min_train_rows:
         _check_rows(table, limits)
-    if limits.min_departures > 1:
-        _check_departures(table, limits)
     return table
 
 
@@ -58,34 +56,44 @@ def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
 
 
 def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
-    """Refuses a table with too few distinct rows in a split, a mean or a name."""
+    """Refuses a table with too few distinct rows in a split, mean, name or sum."""
     config, layout, stats = table.config, table.layout, table.stats
     named = list(layout.categories)
     # Probabilities do not leave.
     if layout.has_classes and not table.has_probabilities:
         named.append(layout.target)
     sparse = [i for i, count in enumerate(stats.counts) if 0 < count < stats.num_train]
-    tally = RowTally(limits.min_rows, table.make_row_reader())
+    read_row, minimum = table.make_row_reader(), limits.min_departures
+    tally = RowTally(limits.min_rows, read_row)
+    # The rows that have another number than nearly all others, or lack a category.
+    departures = RowTally(minimum, read_row)
+    usual = _find_usual_values(table, minimum) if minimum > 1 else None
     first_rows: dict[tuple[str, Any], tuple[RowBlock, int]] = {}
     for block, rows, is_train, counts in _iter_blocks(table):
-        train, held_out = rows[is_train & counts], rows[~is_train & counts]
+        is_used = is_train & counts
+        train, held_out = rows[is_used], rows[~is_train & counts]
         limits.add_examples(tally, train, held_out, stats.num_train)
-        if sparse:
-            is_given = np.isfinite(layout.read_numbers(block))
-            for feature in sparse:
-                tally.add(feature, rows[is_train & is_given[:, feature]])
+        if sparse or usual is not None:
+            x = layout.read_numbers(block)
+        for feature in sparse:
+            tally.add(feature, rows[is_train & np.isfinite(x[:, feature])])
+        if usual is not None:
+            departures.add_departures(train, x[is_used], usual)
         for name in named:
-            for value, positions in _group_rows(block, name):
+            missing, groups = _group_rows(block, name)
+            for value, positions in groups:
                 first_rows.setdefault((name, value), (block, positions[0]))
                 tally.add((name, value), rows[positions[is_train[positions]]])
+            if name in layout.categories and is_used[missing].any():
+                departures.add(name, rows[missing[is_used[missing]]])
 
-    small = tally.list_small()
+    small, where = tally.list_small(), f"`{config.files}`"
     for cell in sorted(small, key=lambda cell: cell not in ADVICE):
         if cell in ADVICE:
-            raise limits.refuse_rows(f"`{config.files}`: {cell}", ADVICE[cell])
+            raise limits.refuse_rows(f"{where}: {cell}", ADVICE[cell])
         if isinstance(cell, int):
             name = layout.find_column(cell)
-            subject = f"`{config.files}`: the mean of `{name}` would be that of"
+            subject = f"{where}: the mean of `{name}` would be that of"
             raise limits.refuse_rows(subject, "leave the column out of `inputs`")
         name, (block, row) = cell[0], first_rows[cell]
         count = sum(isinstance(each, tuple) and each[0] == name for each in small)
@@ -95,31 +103,20 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
             "site, each behind",
             "merge rare values, or do not use the column",
         )
-
-
-def _check_departures(table: ScannedTable, limits: DataLimits) -> None:
-    """Refuses a column in which few rows have another number, or lack a category."""
-    layout, minimum = table.layout, limits.min_departures
-    tally = RowTally(minimum, table.make_row_reader())
-    head = np.empty((0, layout.numeric_width))
-    for block, _, is_train, counts in _iter_blocks(table):
-        head = np.concatenate([head, layout.read_numbers(block)[is_train & counts]])
-        if len(head) >= 2 * minimum:
-            break
-    usual = find_usual_values(head, minimum)
-    for block, rows, is_train, counts in _iter_blocks(table):
-        is_used = is_train & counts
-        tally.add_departures(rows[is_used], layout.read_numbers(block)[is_used], usual)
-        for name in layout.categories:
-            is_missing = read_strings(block.read_column(name)).is_null().to_numpy()
-            if (lacking := rows[is_used & is_missing]).size:
-                tally.add(name, lacking)
-    for cell in tally.list_small():
-        where = f"`{table.config.files}`"
+    for cell in departures.list_small():
         if isinstance(cell, int):
             raise limits.refuse_departures(f"{where}: `{layout.find_column(cell)}`")
         subject = f"{where}: sums would single out the rows without `{cell}`, which are"
         raise limits.refuse_rows(subject, "fill in the column, or delete those rows")
+
+
+def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:
+    head = np.empty((0, table.layout.numeric_width))
+    for block, _, is_train, counts in _iter_blocks(table):
+        head = np.vstack([head, table.layout.read_numbers(block)[is_train & counts]])
+        if len(head) >= 2 * min_rows:
+            break
+    return find_usual_values(head, min_rows)
 
 
 def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any, Any]]:
@@ -132,13 +129,13 @@ def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any,
         start += block.num_rows
 
 
-def _group_rows(block: RowBlock, name: str) -> list[tuple[str, Integers]]:
-    """Returns each value of a column that is not missing, with its rows."""
+def _group_rows(block: RowBlock, name: str) -> tuple[Integers, Iterator[Any]]:
+    """Returns the rows that lack a column, and each of its values with its rows."""
     with block.wrap_errors(name):
         encoded = read_strings(block.read_column(name)).combine_chunks()
     encoded = encoded.dictionary_encode()
     codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
     order = np.argsort(codes, kind="stable")
     starts = np.searchsorted(codes[order], np.arange(len(encoded.dictionary)))
-    groups = np.split(order, starts)[1:]  # The first has the missing values.
-    return list(zip(encoded.dictionary.to_pylist(), groups, strict=True))
+    missing, *groups = np.split(order, starts)
+    return missing, zip(encoded.dictionary.to_pylist(), groups, strict=True)
