@@ -251,12 +251,7 @@ def try_sweep(call, need):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("need", "runner"), list_cells("works", "warns"))
-def test_what_works_trains_resumes_and_has_a_status(
-    call, monkeypatch, request, need, runner
-):
-    if need is Need.SERVER and runner in ("compare", "compare_to", "plan"):
-        reason = "`add_work` traces a step without the exchange that a server needs"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_what_works_trains_resumes_and_has_a_status(call, monkeypatch, need, runner):
     FILE.write_text(SCHEMES[need])
     {
         "compile": lambda: try_compile(call, get_cell(need, runner).verdict == "warns"),

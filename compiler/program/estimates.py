@@ -26,7 +26,11 @@ from diamond.compiler.plan import (
     Plan,
     Work,
 )
-from diamond.compiler.plan.plan import DueExchanges, list_step_variants
+from diamond.compiler.plan.plan import (
+    DueExchanges,
+    find_due_exchanges,
+    list_step_variants,
+)
 from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.count_work import count_work
 from diamond.compiler.program.placements import choose_executables
@@ -72,7 +76,7 @@ def add_work(
 
     `is_on_cpu` says which code to count where a CPU runs other than an accelerator.
     """
-    step = _trace_step(plan, task, batch_shapes, frozenset())
+    step = _trace_step(plan, task, batch_shapes, _find_server_exchanges(plan))
     return _add_work(plan, step.jaxpr, is_on_cpu)
 
 
@@ -81,11 +85,17 @@ def add_work_and_activations(
     plan: Plan, task: Task, batch_shapes: BatchShapes, *, is_on_cpu: bool = True
 ) -> Plan:
     """Like `add_work` and `add_activation_memory`, from one step without exchanges."""
-    step = _trace_step(plan, task, batch_shapes, frozenset())
+    step = _trace_step(plan, task, batch_shapes, _find_server_exchanges(plan))
     plan = _add_work(plan, step.jaxpr, is_on_cpu)
     if any(traffic.by_partitioner for traffic in plan.traffic):
         return plan
     return _add_temporaries(plan, step, is_on_cpu)
+
+
+def _find_server_exchanges(plan: Plan) -> DueExchanges:
+    """Returns what no step can omit: a server's exchange shards for the optimizer."""
+    names = {each.name for each in plan.exchanges if each.route == "server"}
+    return frozenset(x for x in find_due_exchanges(plan, 0) if x[0] in names)
 
 
 def _add_work(plan: Plan, jaxpr: core.Jaxpr, is_on_cpu: bool) -> Plan:
