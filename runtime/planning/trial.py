@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary import (
     Replicas,
     ResNet,
     Scheme,
+    Table,
     Text,
     Transformer,
 )
@@ -112,6 +113,11 @@ def shrink_scheme(scheme: Scheme, steps: int) -> Scheme:
     """
     if scheme.model is None or scheme.data is None:
         raise InvalidSchemeError("--measure needs a `model` and a `data` block")
+    if isinstance(scheme.data, Table) and scheme.data.key is not None:
+        raise InvalidSchemeError(
+            "--measure for a table with a `key` is not built yet, since the small copy "
+            "has no parties: plan without it, or use `diamondc compare --to`"
+        )
     mesh, replicas = _shrink_mesh(scheme)
     model, data = _shrink_task(scheme, math.prod(axis.size for axis in mesh))
     narrowing = 1.0

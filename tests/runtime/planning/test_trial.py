@@ -92,6 +92,16 @@ def test_a_model_that_stays_large_is_refused(monkeypatch):
         measure_penalties([scheme], Path(), seeds=1)
 
 
+def test_parties_are_refused_by_name():
+    scheme = load(
+        'model mlp {}\ndata table { files = "p{party}.csv"; key = id; target = y }\n'
+        "mesh { site = 2; party = 2 }\nreplicas over site { compression = int8 }\n"
+        "parallelism { features over party }"
+    )
+    with pytest.raises(InvalidSchemeError, match="`key` is not built yet"):
+        shrink_scheme(scheme, 10)
+
+
 def test_the_goal_lies_before_overfitting_or_divergence():
     falling = [(10, 3.0), (20, 2.0), (30, 1.5)]
     assert choose_goal([*falling, (40, 1.6), (50, math.nan)]) == (30, 1.5)
