@@ -2,7 +2,8 @@
 #
 #   make demo                     train on the digits over 8 virtual devices
 #   make test                     all tests but the slow ones
-#   make test-share               a share of the slow ones; the commit says which
+#   make test-share               a share of the slow ones; .ci/share says which
+#   make next-share               advance that number, once for each merge
 #   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
 #   make quick                    in 90 seconds, what is about the files you changed
 #   make test PYTHON=python3.12   the same on another interpreter
@@ -21,7 +22,8 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 ADD_COMPILER := $(PIP) install --quiet --no-compile --no-deps -c .ci/compilers.lock --target
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 
-.PHONY: demo compilers quick test test-share test-all check bench frontier format clean
+.PHONY: demo compilers quick test test-share next-share test-all
+.PHONY: check bench frontier format clean
 
 demo: $(STAMP)
 	$(BIN)/diamondc run examples/digits.diamond --out $(RUN)
@@ -36,7 +38,10 @@ test: $(STAMP)
 	$(PYTEST) -m "not slow"
 
 test-share: compilers
-	$(PYTEST) -m "slow and not unsteady" --share $(or $(SHARE),commit/24)
+	$(PYTEST) -m "slow and not unsteady" --share $(or $(SHARE),counter/24)
+
+next-share:
+	@count=$$(< .ci/share) && echo $$((count + 1)) > .ci/share
 
 test-all: compilers
 	$(PYTEST) $(if $(SHARE),--share $(SHARE))

@@ -4,11 +4,12 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from tests.helpers.shares import Share, parse_share
+from tests.helpers.shares import COUNTER, Share, deal_tests, parse_share
 
 ROOT = Path(__file__).parent.parent
 SKIPS = """
@@ -98,18 +99,39 @@ def test_shares_hold_each_selected_test_once(tmp_path):
         assert status == 0, output
         assert f"--share {number}/3" in output
         shares.append("".join(sorted(re.findall(r"PASSED .*\[(\d)\]", output))))
-    assert shares == ["147", "258", "369"]
+    assert sorted(shares) == ["147", "258", "369"]
 
 
-def test_the_commit_chooses_the_share(tmp_path):
-    assert parse_share("commit/16", tmp_path / "no checkout") == Share(1, 16)
-    subprocess.run(["git", "init", "-q", tmp_path], check=True)
-    for last_digits, number in (("00", 1), ("2a", 11), ("ff", 16)):
-        (tmp_path / ".git/HEAD").write_text("7" * 38 + last_digits + "\n")
-        assert parse_share("commit/16", tmp_path) == Share(number, 16)
+def test_a_test_keeps_its_share_when_others_come_and_go():
+    tests = [f"test_{file}.py::test_{name}" for file in "abcde" for name in range(200)]
+    tests += [f"test_e.py::test_product[{case}]" for case in range(48)]
+    before = dict(zip(tests, deal_tests(tests, 24), strict=True))
+    changed = ["test_a.py::test_new[0]", "test_a.py::test_new[1]", *tests[5:]]
+    assert deal_tests(changed, 24)[2:] == [before[test] for test in tests[5:]]
+    sizes = Counter(before.values())
+    assert sorted(sizes) == list(range(1, 25))
+    assert max(sizes.values()) < 1.5 * len(tests) / 24
+    assert set(Counter(before[test] for test in tests[-48:]).values()) == {2}
 
 
-@pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "3", "commit", "-1/4", "a/b"])
+def test_the_counter_meets_every_share_in_turn(tmp_path):
+    (tmp_path / COUNTER).parent.mkdir()
+    for count, number in ((1, 1), (2, 2), (24, 24), (25, 1), (50, 2)):
+        (tmp_path / COUNTER).write_text(f"{count}\n")
+        assert parse_share("counter/24", tmp_path) == Share(number, 24)
+    assert parse_share("counter/24", ROOT).num_shares == 24
+
+
+def test_a_counter_without_a_number_is_refused(tmp_path):
+    (tmp_path / COUNTER).parent.mkdir()
+    with pytest.raises(pytest.UsageError, match="whole number"):
+        parse_share("counter/24", tmp_path)
+    (tmp_path / COUNTER).write_text("<<<<<<< HEAD\n7\n")
+    with pytest.raises(pytest.UsageError, match="whole number"):
+        parse_share("counter/24", tmp_path)
+
+
+@pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "3", "counter", "-1/4", "a/b"])
 def test_a_share_that_does_not_exist_is_refused(text):
     with pytest.raises(pytest.UsageError, match="K/N"):
         parse_share(text, ROOT)

@@ -1,15 +1,19 @@
 """A pytest plugin: `--share 3/16` runs the third of 16 shares of the selected tests.
 
-`--share commit/16` takes the share that the commit's hash names, so that CI runs other
-slow tests for each commit, and the same ones whenever it runs that commit again.
+`--share counter/16` takes the share that the number in `.ci/share` names. Each merge
+adds one to it, so 16 merges meet every share, and the commits of a change meet one.
 """
 
 import re
-import subprocess
+import zlib
+from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+
+COUNTER = Path(".ci/share")
 
 
 class Share(NamedTuple):
@@ -23,40 +27,52 @@ SHARE = pytest.StashKey[Share]()
 
 
 def parse_share(text: str, checkout: Path) -> Share:
-    """Reads `K/N` or `commit/N`."""
-    if match := re.fullmatch(r"(commit|[1-9]\d*)/([1-9]\d*)", text):
+    """Reads `K/N` or `counter/N`."""
+    if match := re.fullmatch(r"(counter|[1-9]\d*)/([1-9]\d*)", text):
         which, num_shares = match[1], int(match[2])
-        if which == "commit":
-            return Share(_read_commit(checkout) % num_shares + 1, num_shares)
+        if which == "counter":
+            return Share((_read_counter(checkout) - 1) % num_shares + 1, num_shares)
         if int(which) <= num_shares:
             return Share(int(which), num_shares)
     raise pytest.UsageError(
-        f"--share {text}: expected K/N with K from 1 to N, or commit/N"
+        f"--share {text}: expected K/N with K from 1 to N, or counter/N"
     )
 
 
-def _read_commit(checkout: Path) -> int:
-    """Returns the hash of HEAD, or 0 for sources that came without their history."""
-    command = ["git", "rev-parse", "HEAD"]
+def _read_counter(checkout: Path) -> int:
     try:
-        done = subprocess.run(command, cwd=checkout, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        return 0
-    return int(done.stdout, 16)
+        return int((checkout / COUNTER).read_text())
+    except (OSError, ValueError) as error:
+        raise pytest.UsageError(f"{COUNTER} must hold a whole number") from error
+
+
+def deal_tests(ids: Iterable[str], num_shares: int) -> list[int]:
+    """Returns the share of each test, which other functions have no part in.
+
+    By position, one new test would move all later ones, and some would evade their turn
+    for good. So a function's name chooses the share of its first case. The other cases
+    follow in turn: they cost about the same, which keeps the shares even.
+    """
+    seen: Counter[str] = Counter()
+    shares = []
+    for function in (name.partition("[")[0] for name in ids):
+        shares.append((zlib.crc32(function.encode()) + seen[function]) % num_shares + 1)
+        seen[function] += 1
+    return shares
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--share",
         metavar="K/N",
-        help="run the K-th of N shares of the selected tests; with commit/N, the "
-        "hash of the commit chooses K",
+        help="run the K-th of N shares of the selected tests; with counter/N, "
+        f"the number in {COUNTER} chooses K",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):
-        # Told, not read: a commit made meanwhile must not split the workers.
+        # Told, not read: a counter advanced meanwhile must not split the workers.
         if share := config.workerinput.get("share"):
             config.stash[SHARE] = Share(*share)
     elif text := config.getoption("--share"):
@@ -72,13 +88,11 @@ def pytest_configure_node(node) -> None:
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    """Deals the tests out in turn: neighbours cost about the same, so shares do too."""
     if share := config.stash.get(SHARE, None):
-        turn = slice(share.number - 1, None, share.num_shares)
-        others = list(items)
-        del others[turn]
-        config.hook.pytest_deselected(items=others)
-        items[:] = items[turn]
+        numbers = deal_tests((item.nodeid for item in items), share.num_shares)
+        dealt = list(zip(items, numbers, strict=True))
+        config.hook.pytest_deselected(items=[x for x, n in dealt if n != share.number])
+        items[:] = [item for item, number in dealt if number == share.number]
 
 
 def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
