@@ -6,9 +6,19 @@ import numpy as np
 import pytest
 from hypothesis import Phase, find, given, settings
 
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality import check_legality
 from diamond.dsl.vocabulary import Local, Nesterov, Scheduled, Synchronous, list_phases
-from tests.helpers.schemes import catalogue, schemes, tiny_batch, tiny_task
+from tests.helpers.schemes import (
+    FEATURES,
+    NUM_DRAWS,
+    catalogue,
+    draw_with,
+    list_features,
+    schemes,
+    tiny_batch,
+    tiny_task,
+)
 
 
 def errors(scheme):
@@ -50,6 +60,29 @@ def test_every_kind_of_scheme_can_be_drawn():
     for kind in kinds:
         # The same search each time: others take up to twenty times as long.
         find(schemes(), kind, settings=first, random=random.Random(2))
+
+
+@pytest.mark.slow
+def test_the_compared_draws_have_each_feature_and_pairs_of_them():
+    drawn = [draw_with(name, seed) for name in FEATURES for seed in range(NUM_DRAWS)]
+    assert [errors(scheme) for scheme in drawn] == [[]] * len(drawn)
+    assert len(set(drawn)) > 0.9 * len(drawn)
+    texts = [emit_scheme(scheme) for scheme in drawn]
+    for words in (
+        *((feature,) for feature in FEATURES),
+        ("rows(store = host",),
+        ("offload = parameters", "zero"),
+        ("offload = optimizer", "by_loss"),
+        ("population", "by_rate"),
+        ("population", "compression"),
+    ):
+        assert any(all(x in " ".join(t.split()) for x in words) for t in texts), words
+
+
+def test_a_draw_is_a_function_of_its_feature_and_seed():
+    first, again, other = (draw_with("population", seed) for seed in (0, 0, 1))
+    assert first == again != other
+    assert "population" in list_features(first)
 
 
 def test_a_batch_is_a_function_of_its_step():

@@ -240,6 +240,26 @@ def pairwise(precision: str = "fp32") -> list[Scheme]:
     return [scheme_of((4,), (choice,), precision) for choice in cover(legal, features)]
 
 
+@functools.cache
+def split_pairwise(precision: str = "fp32") -> tuple[list[Scheme], list[Scheme]]:
+    """Returns those of `pairwise` that `make test` runs, and the others.
+
+    The first have every setting, and every pair with a centralization. A codec meets
+    only `synchronous` and `local` for sure: one hands it gradients, one displacements.
+    """
+
+    def features(scheme: Scheme) -> set[Any]:
+        choice = _choice(scheme.replicas[0])
+        rule, centralization, codec = map(type, choice)
+        pairs = {(rule, centralization), (centralization, codec)}
+        if rule in (Synchronous, Local):
+            pairs.add((rule, codec))
+        return pairs | combine(choice, 1)
+
+    first = cover(pairwise(precision), features)
+    return first, [scheme for scheme in pairwise(precision) if scheme not in first]
+
+
 def two_axes(precision: str = "fp32", one_in: int = 1) -> Sorted:
     """Sorts pairs of axes: every rule and centralization outside every other.
 
@@ -286,7 +306,7 @@ def drawn(num: int, precision: str = "fp32", seed: int = 0) -> tuple[Scheme, ...
     found: dict[Scheme, None] = {}
     while len(found) < num:
         sizes = rng.choice(GRIDS)
-        choices = tuple(_drawn_choice(rng) for _ in sizes)
+        choices = tuple(draw_choice(rng) for _ in sizes)
         scheme = scheme_of(sizes, choices, precision)
         if not any(f.severity == "error" for f in iter_findings(scheme)):
             found[scheme] = None
@@ -311,7 +331,7 @@ def larger_than_a_block(precision: str = "fp32") -> tuple[Scheme, ...]:
     return sorted_out.accepted
 
 
-def _drawn_choice(rng: random.Random) -> tuple[Any, Any, Any]:
+def draw_choice(rng: random.Random) -> tuple[Any, Any, Any]:
     """Draws a choice of each kind; each is the default half of the time."""
     return (
         _scheduled(rng, RULES, 4),

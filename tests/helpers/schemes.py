@@ -1,12 +1,17 @@
 """Schemes to test with: strategies that draw legal ones, and a fixed catalogue.
 
+`draw_with` draws those that have `rows`, `offload`, a population or an adaptive period.
+
 Also two tasks so small that their programs compile at once: one with leaves whose sizes
 (30, 5, 15 and 3) are no multiples of any block, and one with a kernel of three dims and
 1200 values, which is more than a block of any codec.
 """
 
+import dataclasses
 import functools
 import itertools
+import math
+import random
 from typing import Any, NamedTuple
 
 import jax
@@ -16,21 +21,37 @@ import optax
 from hypothesis import strategies as st
 
 from diamond.compiler.step.task import Task
+from diamond.dsl.legality.rules import iter_findings
 from diamond.dsl.vocabulary import (
     Average,
     Axis,
+    ByLoss,
+    ByRate,
     Call,
     Cast,
+    Ema,
     Int8,
     Local,
+    Lora,
+    Mlp,
     Nesterov,
     NoCompression,
+    Parallel,
+    Population,
+    Range,
     Replicas,
+    Rows,
     Scheduled,
     Scheme,
+    Sequence,
     Synchronous,
+    Tensor,
     Train,
+    Transformer,
+    Zero,
+    list_phases,
 )
+from tests.helpers import products
 
 STEPS = 50
 NAMES = ("site", "host", "chip")
@@ -171,6 +192,125 @@ def _schedule(phases: list[tuple[Any, int | None]]) -> Any:
 def _grids(num_axes: int, max_devices: int) -> list[tuple[int, ...]]:
     grids = itertools.product((1, 2, 4, 8), repeat=num_axes)
     return [sizes for sizes in grids if np.prod(sizes) <= max_devices]
+
+
+# --- features -------------------------------------------------------------------
+
+FEATURES = (
+    "rows",
+    "offload = optimizer",
+    "offload = parameters",
+    "population",
+    "by_loss",
+    "by_rate",
+)
+RATE = "train.optimizer.lr"
+NUM_DRAWS = 8  # of each feature, which are compared with the reference engine
+
+
+def draw_with(feature: str, seed: int) -> Scheme:
+    """Draws a legal scheme in fp64 that has a feature, and perhaps others.
+
+    Only the checker knows what goes together, so a combination is drawn as soon as it
+    is allowed. With `rows` the model is the caller's.
+    """
+    rng = random.Random(f"{feature} {seed}")
+    # Plain schemes are legal far more often, and would be most of the draws.
+    legal = (_draw_legal(rng, feature) for _ in range(3))
+    return max(legal, key=lambda scheme: len(scheme.mesh) + len(list_features(scheme)))
+
+
+def _draw_legal(rng: random.Random, feature: str) -> Scheme:
+    while True:
+        wanted = {feature, *(each for each in FEATURES if rng.random() < 0.2)}
+        scheme = _draw_any(rng, wanted)
+        if (
+            math.prod(axis.size for axis in scheme.mesh) <= 8
+            and feature in list_features(scheme)
+            and not any(found.severity == "error" for found in iter_findings(scheme))
+        ):
+            return scheme
+
+
+def list_features(scheme: Scheme) -> set[str]:
+    """Returns those of `FEATURES` that a scheme has."""
+    terms = [clause.strategy for clause in scheme.parallelism]
+    for block in scheme.replicas:
+        phases = list_phases(block.consistency)
+        terms += [getattr(phase.value, "adaptive", None) for phase in phases]
+    names = {
+        Rows: "rows",
+        Population: "population",
+        ByLoss: "by_loss",
+        ByRate: "by_rate",
+    }
+    found = {names.get(type(term)) for term in terms}
+    return {*found, f"offload = {scheme.train.offload}"} & set(FEATURES)
+
+
+def _draw_any(rng: random.Random, wanted: set[str]) -> Scheme:
+    offloads = [x for x in ("parameters", "optimizer") if f"offload = {x}" in wanted]
+    model: Any = Mlp(width=8, layers=1)
+    shards: list[Any] = [Zero(1), Zero(2), Zero(3), Zero(2, Int8(block=8))]
+    if "parameters" in offloads:
+        sizes = {"layers": rng.choice((1, 2, 3)), "width": 16, "heads": 4, "context": 8}
+        model = Transformer(**sizes, expansion=2.0, tied=rng.random() < 0.5)
+        shards += [Tensor(), Sequence("ring"), Sequence("all_to_all")]
+
+    axes: list[tuple[str, int, Any]] = []
+    if "population" in wanted:
+        axes.append(("member", rng.choice((2, 3)), Population(rng.randint(2, 7))))
+    for name, chance in (("site", 0.8), ("host", 0.3)):
+        if rng.random() < chance:
+            axes.append((name, rng.choice((2, 4)), _draw_replicas(rng, name, wanted)))
+    if rng.random() < 0.4:
+        axes.append(("chip", 2, rng.choice(shards)))
+    if "rows" in wanted:
+        model, rows = None, Rows(store=rng.choice(("device", "host")))
+        axes.append(("table", rng.choice((1, 2, 4, 8)), rows))
+
+    rate = Call("cosine", (("peak", 0.02),))
+    if "by_rate" not in wanted and rng.random() < 0.5:
+        rate = 0.01
+    name, *settings = rng.choice(
+        (("sgd",), ("sgd", ("momentum", 0.9)), ("adagrad",), ("adam",), ("adamw",))
+    )
+    train = Train(
+        optimizer=Call(name, (("lr", rate), *settings)),
+        steps=4 if "parameters" in offloads else 24,
+        precision="fp64",
+        offload=(*offloads, "none")[0],
+        accumulate=rng.choice((1, 2)),
+        clip=rng.choice((None, 0.2)),
+        average=rng.choice((None, None, Ema(0.5))),
+        adapt=rng.choice((None, None, Lora(2))) if "parameters" in offloads else None,
+    )
+    varied = Range(f"{RATE}.peak" if isinstance(rate, Call) else RATE, 1e-4, 0.1)
+    return Scheme(
+        "drawn",
+        model=model,
+        train=train,
+        mesh=tuple(Axis(name, size) for name, size, _ in axes),
+        parallelism=tuple(
+            Parallel(x, name) for name, _, x in axes if not isinstance(x, Replicas)
+        ),
+        replicas=tuple(x for _, _, x in axes if isinstance(x, Replicas)),
+        vary=(varied,) if "population" in wanted else (),
+    )
+
+
+def _draw_replicas(rng: random.Random, axis: str, wanted: set[str]) -> Replicas:
+    rule, centralization, codec = products.draw_choice(rng)
+    kinds = [k for x, k in (("by_loss", ByLoss), ("by_rate", ByRate)) if x in wanted]
+    if kinds and rng.random() < 0.7:
+        local = rng.choice([each for each in products.RULES if type(each) is Local])
+        every = rng.choice((1, 2))
+        longer = rng.choice(((2 * every,), (2 * every, 4 * every), (3 * every,)))
+        adaptive = rng.choice(kinds)(longer=longer)
+        rule = dataclasses.replace(local, every=every, adaptive=adaptive)
+        if rng.random() < 0.3:
+            rule = _then(Synchronous(), rng.randint(1, 5), rule)
+    return Replicas(axis, centralization, consistency=rule, compression=codec)
 
 
 # --- catalogue ------------------------------------------------------------------

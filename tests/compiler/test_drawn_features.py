@@ -1,0 +1,97 @@
+"""Drawn schemes with `rows`, `offload`, populations and adaptive periods.
+
+Each is certified, and follows the reference engine in fp64.
+"""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import diamond
+from diamond.compiler.program.build import build_program
+from diamond.compiler.step.varied_state import replace_numbers
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary import Transformer
+from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.tasks.task import make_task
+from tests.helpers.columns import Images, images_at
+from tests.helpers.schemes import FEATURES, NUM_DRAWS, draw_with
+from tests.helpers.shards import Tokens, tokens_at
+
+ROWS = 64
+
+
+class Recommender(nnx.Module):
+    """Two tables, of which one is looked up twice for an example."""
+
+    def __init__(self, rngs):
+        embed = functools.partial(nnx.Embed, param_dtype=float, rngs=rngs)
+        self.users, self.items = embed(8, 3), embed(ROWS, 3)
+        self.out = nnx.Linear(3, 2, param_dtype=float, rngs=rngs)
+
+    def __call__(self, x):
+        return self.out(jnp.tanh(self.users(x[:, 0] % 8) * self.items(x).sum(1)))
+
+
+def ids_at(step):
+    rng = np.random.default_rng(step)
+    x = rng.integers(0, ROWS, (16, 2), np.int32)
+    return {"x": x, "y": rng.integers(0, 2, 16, np.int32)}
+
+
+def build(scheme):
+    if scheme.model is None:
+        return diamond.compile(scheme, Recommender, batch=ids_at(0)), ids_at
+    is_text = isinstance(scheme.model, Transformer)
+    data, batch_at = (Tokens(), tokens_at) if is_text else (Images(), images_at)
+    task = make_task(scheme, data)
+    return build_program(scheme, task, data.example_shapes()), batch_at
+
+
+def spread_numbers(scheme, state, truth):
+    """Gives each member of a population another number, in both engines."""
+    [domain], size = scheme.vary, scheme.mesh[0].size
+    numbers = [0.005 * (1 + member) for member in range(size)]
+    each = np.repeat(numbers, len(truth.optimizer) // size)
+    optimizers = (
+        replace_numbers(optimizer, {domain.path: number})
+        for optimizer, number in zip(truth.optimizer, each, strict=True)
+    )
+    mine = replace_numbers(state.optimizer, {domain.path: numbers})
+    return state._replace(optimizer=mine), truth._replace(optimizer=tuple(optimizers))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(NUM_DRAWS))
+@pytest.mark.parametrize("feature", FEATURES)
+def test_it_is_certified_and_follows_the_reference(feature, seed):
+    scheme = draw_with(feature, seed)
+    print(emit_scheme(scheme))
+    with jax.enable_x64(True):
+        program, batch_at = build(scheme)
+        program.certify()
+        engine = ReferenceEngine(scheme, program.task)
+        state, truth = program.init(jax.random.key(0)), engine.init(jax.random.key(0))
+        if scheme.vary:
+            state, truth = spread_numbers(scheme, state, truth)
+        for step in range(scheme.train.steps):
+            if scheme.vary and step and not step % scheme.parallelism[0].strategy.every:
+                source = step % 2
+                state = program.copy_member(state, source, [1 - source])
+                truth = engine.copy_member(truth, source, [1 - source])
+            state, metrics = program.step(state, batch_at(step))
+            truth, expected = engine.step(truth, batch_at(step))
+            losses = np.asarray(metrics["loss"]).reshape(engine.num_members, -1).mean(1)
+            np.testing.assert_allclose(
+                losses, np.ravel(expected["loss"]), 1e-9, err_msg=f"step {step}"
+            )
+        for member in range(engine.num_members):
+            jax.tree.map(
+                functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-9),
+                jax.tree.leaves(program.member_params(state, member)),
+                jax.tree.leaves(engine.member_params(truth, member)),
+            )
