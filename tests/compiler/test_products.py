@@ -4,10 +4,10 @@
 * fp32, 20 single steps from the same state, all of the state: within 1e-5, but for
   entries that rounded the other way, of which there may be 1 in 100,000.
 
-`make test` runs every legal pair of terms over one axis, and some schemes on a task
-whose tensors are larger than a block, in fp64. `make test-all` runs, in both
-precisions, the whole product over one axis, every eighth pair of axes, and drawn
-schemes.
+`make test` runs every setting and the usual pairs of terms over one axis, and some
+schemes on a task whose tensors are larger than a block, in fp64. `make test-all` runs
+every legal pair and, in both precisions, the whole product over one axis, every eighth
+pair of axes, and drawn schemes.
 `onebit` codes nothing that is smaller than its block, so it is always held on those
 tensors.
 """
@@ -31,7 +31,7 @@ from tests.helpers.conversion import Pair
 from tests.helpers.schemes import examples_of, task_of, tiny_batch, wide_task_of
 
 PARTS = 20
-PAIRWISE_PARTS = 8
+PAIRWISE_PARTS = 4
 DRAWN = 500
 LARGEST_SHARE = 1e-5
 MOST_BEYOND = 16
@@ -51,9 +51,10 @@ each_precision = pytest.mark.parametrize(
 
 
 @pytest.mark.parametrize("part", range(PAIRWISE_PARTS))
-def test_every_pair_of_terms(part: int) -> None:
+@pytest.mark.parametrize("half", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_every_pair_of_terms(half: int, part: int) -> None:
     # Neighbours stay together: they have programs in common.
-    schemes = products.pairwise("fp64")
+    schemes = products.split_pairwise("fp64")[half]
     size = -(-len(schemes) // PAIRWISE_PARTS)
     _check(schemes[part * size : (part + 1) * size], "fp64")
 
@@ -70,11 +71,13 @@ def test_no_legal_pair_of_terms_is_left_out() -> None:
         return set(zip(*words, strict=True))
 
     chosen = products.pairwise("fp64")
+    fast, slow = products.split_pairwise("fp64")
+    assert Counter(fast + slow) == Counter(chosen)
     print(f"{len(chosen)} of {len(legal)} schemes")
     for two in itertools.combinations(clauses, 2):
         assert find_pairs(chosen, *two) == find_pairs(legal, *two)
     for clause in clauses:
-        assert set(list_terms(chosen, clause)) == set(list_terms(legal, clause))
+        assert set(list_terms(fast, clause)) == set(list_terms(legal, clause))
 
 
 @pytest.mark.slow

@@ -116,6 +116,13 @@ def test_it_is_certified_and_follows_the_reference(name: str) -> None:
             _check_evaluation(pair.program)
 
 
+def test_two_blocks_follow_the_reference() -> None:
+    scheme = _scheme("parameters", model=dataclasses.replace(MODEL, layers=2))
+    with jax.enable_x64(True):
+        pair = Pair(cut_program(scheme), ReferenceEngine(scheme, task_of(scheme)))
+        follow_copies(pair, tokens_at, steps=3, tolerance=1e-10)
+
+
 def _check_evaluation(program: Program) -> None:
     """Compares each example's metrics with those of the whole model."""
     state, batch = program.init(jax.random.key(0)), tokens_at(0)

@@ -1,8 +1,12 @@
 """Served runs end with the simulation's model at every site, whatever fails."""
 
+import contextlib
 import json
+import subprocess
+import sys
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -68,6 +72,37 @@ def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkey
     assert "ward" in headers
     assert not any(text in headers for text in ('"name"', "p0x", "p1x", ".csv"))
     assert all("`age`, `dose`" in text for text in study.shown)
+
+
+def test_the_commands_serve_and_join_train_the_simulated_model(consortium):
+    study = consortium("consistency = local(every = 2)", steps=4)
+    (study.folder / "study.diamond").write_text(study.text)
+    with contextlib.ExitStack() as stack:
+
+        def start(folder, *words):
+            command = [sys.executable, "-m", "diamond.runtime.cli", *words]
+            pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+            process = subprocess.Popen(command, cwd=folder, text=True, **pipes)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        def read_result(process):
+            out, err = process.communicate(timeout=PATIENCE)
+            assert process.returncode == 0, err
+            return json.loads(out)
+
+        serve = f"serve study.diamond --out coordinator --listen {study.address}"
+        server = start(study.folder, *serve.split(), "--format=json")
+        assert any("listening" in line for line in server.stderr)
+        sites = []
+        for site in range(2):
+            invitation = Authority.open(study.run_dir).invite(site)
+            words = "join", invitation, "--out=run", "--format=json"
+            sites.append(start(study.site_dir(site).parent, *words))
+        first, second, result = map(read_result, (*sites, server))
+    assert first["metrics"] == second["metrics"] == result["metrics"]
+    study.assert_equal_to_simulation(SimpleNamespace(**result))
 
 
 @pytest.mark.slow
