@@ -2,7 +2,7 @@
 
 The passes in `compiler.passes` build a `Plan` from a scheme (the user's declaration),
 and `compiler.step` lowers the plan to JAX. Plans are immutable, contain no arrays, and
-round-trip through text (see `text.py`). The main nodes are:
+print to stable text (see `text.py`). The main nodes are:
 
     MeshAxis         an axis of the device mesh and its role
     TensorSpec       the shape, dtype and sharding of a parameter

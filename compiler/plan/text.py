@@ -9,17 +9,14 @@ values, and child nodes are indented by two spaces:
       exchange name="host.gradients" subject="gradients" every=1 agreement=0
         message kind="all-reduce" dtype="f32" elements=10
 
-Both directions go through the plain dicts and lists of `plan_to_data`.
+The text is made from the plain dicts and lists of `plan_to_data`.
 """
 
 import dataclasses
 import json
-import typing
-from types import UnionType
 from typing import Any
 
 from diamond.compiler.plan import Plan
-from diamond.dsl.emit import parse_term
 from diamond.dsl.syntax.printer import format_term
 
 # Maps each field that holds child nodes to the keyword that starts a child's line.
@@ -37,7 +34,6 @@ _KEYWORD_BY_FIELD = {
     "memory": "memory",
     "equations": "equation",
 }
-_FIELD_BY_KEYWORD = {keyword: field for field, keyword in _KEYWORD_BY_FIELD.items()}
 # Fields that are serialized in Diamond source syntax, e.g. "local(every = 8)".
 _TERM_FIELDS = ("centralization", "consistency", "compression", "strategy", "optimizer")
 
@@ -50,31 +46,6 @@ def format_plan(plan: Plan) -> str:
         plan name="tiny" steps=10 batch=8 precision="fp32" ...
     """
     return "\n".join(_format_node("plan", plan_to_data(plan), 0)) + "\n"
-
-
-def parse_plan(text: str) -> Plan:
-    """Parses the output of `format_plan`.
-
-    Raises:
-        ValueError: If the text is malformed. Syntax errors include the line number.
-
-    Example:
-        >>> plan = Plan("tiny", 10, 8, "fp32")
-        >>> parse_plan(format_plan(plan)) == plan
-        True
-    """
-    ancestors: list[dict[str, Any]] = []
-    for line_number, line in enumerate(text.splitlines(), start=1):
-        if not line.strip():
-            continue
-        depth = (len(line) - len(line.lstrip())) // 2
-        keyword, data = _parse_line(line.strip(), line_number)
-        if keyword in _FIELD_BY_KEYWORD and 0 < depth <= len(ancestors):
-            ancestors[depth - 1].setdefault(_FIELD_BY_KEYWORD[keyword], []).append(data)
-        elif keyword != "plan" or ancestors:
-            raise ValueError(f"line {line_number}: `{keyword}` is not allowed here")
-        ancestors[depth:] = [data]
-    return plan_from_data(ancestors[0] if ancestors else {})
 
 
 def _format_node(keyword: str, data: dict[str, Any], depth: int) -> list[str]:
@@ -92,22 +63,6 @@ def _format_node(keyword: str, data: dict[str, Any], depth: int) -> list[str]:
     return [line, *child_lines]
 
 
-def _parse_line(line: str, line_number: int) -> tuple[str, dict[str, Any]]:
-    """Splits an unindented line into its keyword and its decoded fields."""
-    keyword, _, unparsed = line.partition(" ")
-    data: dict[str, Any] = {}
-    decoder = json.JSONDecoder()
-    while unparsed:
-        name, _, unparsed = unparsed.partition("=")
-        try:
-            # Values may contain spaces, so the JSON decoder has to find their end.
-            data[name], end = decoder.raw_decode(unparsed)
-        except json.JSONDecodeError as error:
-            raise ValueError(f"line {line_number}: `{name}` has no value") from error
-        unparsed = unparsed[end:].lstrip()
-    return keyword, data
-
-
 def plan_to_data(plan: Plan) -> dict[str, Any]:
     """Converts a plan to dicts, lists and scalars that `json.dumps` accepts.
 
@@ -118,22 +73,6 @@ def plan_to_data(plan: Plan) -> dict[str, Any]:
     for exchange, record in zip(plan.exchanges, data["exchanges"], strict=True):
         record["agreement"] = plan.agreements.index(exchange.agreement)
     return data
-
-
-def plan_from_data(data: dict[str, Any]) -> Plan:
-    """Reconstructs a plan from the output of `plan_to_data`.
-
-    Raises:
-        ValueError: If a field is missing, unknown or has the wrong structure.
-    """
-    try:
-        exchanges = [
-            {**exchange, "agreement": data["agreements"][exchange["agreement"]]}
-            for exchange in data.get("exchanges", ())
-        ]
-        return typing.cast(Plan, _from_data(Plan, {**data, "exchanges": exchanges}))
-    except (KeyError, TypeError, IndexError, AttributeError) as error:
-        raise ValueError(f"not a plan: {error}") from error
 
 
 def _to_data(value: Any) -> Any:
@@ -150,25 +89,3 @@ def _to_data(value: Any) -> Any:
         for name, child in fields.items()
         if name != "course" or child  # Only an adaptive period has one.
     }
-
-
-def _from_data(cls: Any, data: Any) -> Any:
-    """Inverts `_to_data` for a value that is annotated as `cls`."""
-    if typing.get_origin(cls) is tuple:
-        return tuple(_from_data(typing.get_args(cls)[0], child) for child in data)
-    if not isinstance(data, dict):
-        return data
-    if cls is str and data.keys() == {"text"}:  # An equation, see `_format_node`.
-        return data["text"]
-    if isinstance(cls, UnionType):  # An optional node.
-        cls = typing.get_args(cls)[0]
-    types = {field.name: field.type for field in dataclasses.fields(cls)}
-    fields = {}
-    for name, value in data.items():
-        if name not in types:
-            raise ValueError(f"{cls.__name__} has no field {name}")
-        if name in _TERM_FIELDS and value is not None:
-            fields[name] = parse_term(name, value)
-        else:
-            fields[name] = _from_data(types[name], value)
-    return cls(**fields)

@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimates import add_flops
 from diamond.compiler.program.program import ShardedBatch
@@ -21,6 +21,7 @@ from diamond.runtime.reference.coded import decode_gradients
 from diamond.runtime.reference.context import ExchangeContext
 from diamond.runtime.reference.vectors import flatten
 from diamond.runtime.tasks.task import make_task
+from tests.helpers.plans import parse_plan
 
 # Plain SGD, since Adam would hide a wrong scale of the gradients.
 HEAD = """

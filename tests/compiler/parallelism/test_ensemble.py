@@ -11,7 +11,7 @@ import pytest
 from flax import nnx
 
 from diamond.compiler.parallelism.ensemble import average_predictions, count_votes
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import (
     Ensemble,
@@ -39,6 +39,7 @@ from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.experts import EXPERT, mixed, mixed_program
 from tests.helpers.experts import task_of as mixture_of
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import cut_program, cut_scheme, task_of, tokens_at
 
 SEATS = ("seat", 2, Ensemble())

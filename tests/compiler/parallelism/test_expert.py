@@ -16,7 +16,7 @@ from diamond.compiler.parallelism.expert import (
 from diamond.compiler.parallelism.sharding import shard_tensors
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import MeshAxis, StrategyTraffic, TensorSpec
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimates import add_flops
 from diamond.dsl.vocabulary import (
@@ -47,6 +47,7 @@ from tests.helpers.experts import (
     task_of,
 )
 from tests.helpers.pipelines import TERMS
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import EXAMPLES, TOKENS, Tokens, tokens_at
 
 STEPS = 10

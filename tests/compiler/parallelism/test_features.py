@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import (
     Features,
@@ -34,6 +34,7 @@ from tests.helpers.columns import (
 )
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import Tokens, cut_scheme
 
 PARTIES = ("party", 2, Features())

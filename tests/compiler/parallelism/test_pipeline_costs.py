@@ -10,13 +10,14 @@ from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan, select_busiest_traffic
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.explain import explain
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Pipeline, Tensor, Transformer, Zero
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.pipelines import MODEL, TERMS, piped, piped_program, piped_task
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import EXAMPLES, TOKENS, Tokens, tokens_at
 
 FP32 = 4

@@ -11,7 +11,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.parallelism.population import copy_member
 from diamond.compiler.plan import MeshAxis
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certify import CertificateError
 from diamond.compiler.step.varied_state import replace_numbers
@@ -35,6 +35,7 @@ from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.columns import MODEL, Images, images_at
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import MODEL as TRANSFORMER
 from tests.helpers.shards import Tokens, cut_scheme, tokens_at
 

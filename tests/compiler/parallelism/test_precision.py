@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.compat import make_abstract_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, move_as_bits
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.estimates import add_flops
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import (
@@ -42,6 +42,7 @@ from tests.helpers.experts import EXPERT, mixed, mixed_program
 from tests.helpers.experts import task_of as mixture_of
 from tests.helpers.pipelines import MODEL as STAGED
 from tests.helpers.pipelines import TERMS, piped, piped_program, piped_task
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import STRATEGIES, cut_program, cut_scheme, task_of, tokens_at
 
 KEY = jax.random.key(0)

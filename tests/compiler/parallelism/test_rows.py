@@ -14,10 +14,11 @@ import diamond
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.transfers import count_transfers
 from diamond.compiler.parallelism.rows import RowError
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program import row_executables
 from diamond.compiler.program.explain import count_dense_bytes
 from diamond.runtime.reference import ReferenceEngine
+from tests.helpers.plans import parse_plan
 
 ROWS, BATCH, STEPS = 400, 16, 5
 

@@ -12,7 +12,7 @@ from diamond.compiler.compat import make_abstract_mesh, make_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
 from diamond.compiler.parallelism.sequence import SequenceGroup, make_zigzag_order
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Zero
 from diamond.dsl.vocabulary.models import Transformer
@@ -22,6 +22,7 @@ from diamond.runtime.models.attention import (
     compute_rope_freqs,
 )
 from diamond.runtime.reference import ReferenceEngine
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import Tokens, cut_program, cut_scheme, task_of, tokens_at
 
 TOKENS, HEADS, SIZE = 16, 8, 4

@@ -10,7 +10,7 @@ import pytest
 
 from diamond.compiler.exchange.compression.int8 import int8
 from diamond.compiler.plan import Message, Plan
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.program import Program
@@ -38,6 +38,7 @@ from diamond.runtime.reference import ReferenceEngine
 from tests.helpers import columns, experts, pipelines
 from tests.helpers.comparison import follow_copies, shadow
 from tests.helpers.conversion import Pair
+from tests.helpers.plans import parse_plan
 from tests.helpers.shards import Tokens, cut_program, cut_scheme, task_of, tokens_at
 
 STEPS = 10

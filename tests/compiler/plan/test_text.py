@@ -5,14 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from diamond.compiler.plan.text import (
-    format_plan,
-    parse_plan,
-    plan_from_data,
-    plan_to_data,
-)
+from diamond.compiler.plan.text import format_plan, plan_to_data
 from diamond.dsl.vocabulary import Gossip, NoCompression, Synchronous
 from tests.compiler.programs import program_of, scheme_over
+from tests.helpers.plans import parse_plan, plan_from_data
 from tests.helpers.schemes import catalogue
 
 PLANS = [program_of(scheme).plan for scheme in catalogue()]

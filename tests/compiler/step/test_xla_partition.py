@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec
 import diamond
 from diamond.compiler.compat import make_mesh
 from diamond.compiler.plan.plan import list_step_variants
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.certify import CertificateError, certify
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.xla_partition import XlaPartition
@@ -50,6 +50,7 @@ from tests.helpers.modules import (
     squares,
     tokens_at,
 )
+from tests.helpers.plans import parse_plan
 
 SYNCHRONOUS: dict[str, Any] = {}
 WEIGHED = {"centralization": AllReduce(reduce="adasum")}

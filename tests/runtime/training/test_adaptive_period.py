@@ -18,7 +18,7 @@ from diamond.compiler.plan.plan import (
     list_step_variants,
     set_course,
 )
-from diamond.compiler.plan.text import format_plan, parse_plan
+from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.program import Program
 from diamond.dsl.load import load_text
 from diamond.runtime.checkpoints import CheckpointReader
@@ -32,6 +32,7 @@ from diamond.runtime.training.metrics import read_records
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from tests.helpers.launching import launch, scheme_in
+from tests.helpers.plans import parse_plan
 
 BY_RATE = "local(every = 2, adaptive = by_rate(longer = [4, 8]))"
 BY_LOSS = "local(every = 1, adaptive = by_loss(longer = [2, 4, 8]))"
