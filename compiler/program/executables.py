@@ -15,8 +15,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.collector import pause_collector
-from diamond.compiler.compat import compile_traced as compile_traced
-from diamond.compiler.compat import dce_jaxpr, get_compiler_options
+from diamond.compiler.compat import compile_traced, dce_jaxpr, get_compiler_options
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
 from diamond.compiler.plan import Plan

@@ -122,9 +122,9 @@ def _format_steps(program: "Program", representation: str) -> str:
     There is one function per combination of exchanges (replica synchronizations) that
     can be due at a step. A header comment names the combination.
     """
+    from diamond.compiler.compat import compile_traced
     from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT
     from diamond.compiler.plan.plan import list_step_variants
-    from diamond.compiler.program.executables import compile_traced
 
     # An exchange's pattern is a special action or an index, e.g. of a gossip partner.
     # Most exchanges only have pattern 0, which needs no mention.
