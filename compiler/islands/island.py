@@ -37,7 +37,7 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.state import State, StateArrays
-from diamond.compiler.step.task import BatchShapes, Metrics, Task
+from diamond.compiler.step.task import BatchShapes, Metrics, Task, resize_batch
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import resize_members
 
@@ -124,7 +124,7 @@ class Island:
         names = tuple(axis.name for axis in plan.axes)
         mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
         executables = Executables(
-            plan, task, mesh, _resize_batch(batch_shapes, self._axis.size, 1)
+            plan, task, mesh, resize_batch(batch_shapes, self._axis.size, 1)
         )
         member_plan = replace(
             plan,
@@ -353,7 +353,7 @@ class Island:
             if task.site_examples:
                 examples = tuple(task.site_examples[rank] for rank in group)
                 task = task._replace(site_examples=examples)
-            batch = _resize_batch(self._batch_shapes, self._axis.size, len(group))
+            batch = resize_batch(self._batch_shapes, self._axis.size, len(group))
             plan = plan_scheme(scheme, task, batch)
             halves = StepHalves(plan, task, program.mesh)
             shapes = Lowering(halves.context).abstract_state()
@@ -373,16 +373,6 @@ class Island:
             if key.startswith(f"{self._axis.name}.")
         }
         return arrays._replace(mixers={**arrays.mixers, **mixers})
-
-
-def _resize_batch(shapes: BatchShapes, old_size: int, new_size: int) -> BatchShapes:
-    """Returns the shapes of a batch of `new_size` shards instead of `old_size`."""
-    return {
-        name: jax.ShapeDtypeStruct(
-            (x.shape[0] // old_size * new_size, *x.shape[1:]), x.dtype
-        )
-        for name, x in shapes.items()
-    }
 
 
 def _communicate_midstep(

@@ -4,12 +4,10 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
-import jax
-
 from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.plan import Plan, TableSpec
 from diamond.compiler.step.lookups import count_lookups, select_tables
-from diamond.compiler.step.task import BatchShapes, Task
+from diamond.compiler.step.task import BatchShapes, Task, resize_batch
 from diamond.dsl.legality.finding import format_near_multiples
 from diamond.dsl.vocabulary import Rows
 from diamond.dsl.vocabulary.parallelism import MAX_ROWS
@@ -32,12 +30,7 @@ def place_tables(plan: Plan, task: Task, batch_shard: BatchShapes) -> Plan:
             "scheme's `train`"
         )
     paths = select_tables(task.tables, axis.strategy)
-    microbatch = {
-        name: jax.ShapeDtypeStruct(
-            (x.shape[0] // plan.accumulate, *x.shape[1:]), x.dtype
-        )
-        for name, x in batch_shard.items()
-    }
+    microbatch = resize_batch(batch_shard, plan.accumulate, 1)
     tensors, tables = list(plan.tensors), []
     for path, count in zip(paths, count_lookups(task, paths, microbatch), strict=True):
         leaf = [tensor.path for tensor in tensors].index(path)

@@ -38,7 +38,7 @@ from diamond.compiler.plan.periods import follow_rate
 from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import get_variables_init
-from diamond.compiler.step.task import BatchShapes, Task, trace_init
+from diamond.compiler.step.task import BatchShapes, Task, resize_batch, trace_init
 from diamond.dsl import vocabulary
 from diamond.dsl.legality.finding import Finding, format_near_multiples, raise_findings
 from diamond.dsl.legality.parallelism.dims import (
@@ -142,12 +142,7 @@ def _shard_examples(plan: Plan, batch_shapes: BatchShapes) -> BatchShapes:
             f"a batch of {batch_size} is not divisible by the {num_shards} members of "
             f"the mesh{suffix}: use {format_near_multiples(batch_size, divisor)}"
         )
-    return {
-        name: jax.ShapeDtypeStruct(
-            (batch_size // num_shards, *spec.shape[1:]), spec.dtype
-        )
-        for name, spec in batch_shapes.items()
-    }
+    return resize_batch(batch_shapes, num_shards, 1)
 
 
 def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchShapes:

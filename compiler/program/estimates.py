@@ -35,7 +35,7 @@ from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.count_work import count_work
 from diamond.compiler.program.placements import choose_executables
 from diamond.compiler.step.context import make_context
-from diamond.compiler.step.task import BatchShapes, Task
+from diamond.compiler.step.task import BatchShapes, Task, resize_batch
 
 
 @pause_collector()
@@ -52,10 +52,7 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
     """
     num_token_shards = math.prod(axis.size for axis in plan.axes if axis.splits_tokens)
     # Gradient coding processes every example `plan.repeats` times.
-    local_batch = {}
-    for name, x in batch_shapes.items():
-        num_examples = plan.repeats * x.shape[0] // plan.num_batch_shards
-        local_batch[name] = jax.ShapeDtypeStruct((num_examples, *x.shape[1:]), x.dtype)
+    local_batch = resize_batch(batch_shapes, plan.num_batch_shards, plan.repeats)
     params = task.abstract_params()
     traced = jax.jit(jax.value_and_grad(task.loss)).trace(params, local_batch)
     cost = traced.lower().cost_analysis()

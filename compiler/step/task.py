@@ -261,6 +261,16 @@ def trace_init(init: Callable[[jax.Array], Params]) -> Params:
     return jax.eval_shape(init, jax.eval_shape(lambda: jax.random.key(0)))
 
 
+def resize_batch(shapes: BatchShapes, old_size: int, new_size: int) -> BatchShapes:
+    """Returns the shapes of a batch of `new_size` shards instead of `old_size`."""
+    return {
+        name: jax.ShapeDtypeStruct(
+            (x.shape[0] // old_size * new_size, *x.shape[1:]), x.dtype
+        )
+        for name, x in shapes.items()
+    }
+
+
 def make_zeros(shapes: Any) -> Any:
     """Returns zeros in the shapes and dtypes of a pytree, whatever its shardings."""
     return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
