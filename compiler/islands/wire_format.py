@@ -5,7 +5,6 @@ A member (a process with one model replica) *pulls* the parameters uncompressed,
 flat lists of arrays, whose layout each side derives from the compiler's plan.
 """
 
-import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,6 +23,8 @@ from diamond.compiler.exchange.payloads.uncompressed import merge_leaves, select
 from diamond.compiler.exchange.tables import CODECS, find_exempt_leaves, make_codec
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.islands.collectives import Array
+from diamond.compiler.passes.count_memory import count_bytes
+from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import Plan
 from diamond.compiler.random_bits import Stream, make_key
 from diamond.dsl.vocabulary import Hogwild, Scheme, members
@@ -52,7 +53,7 @@ class WireFormat:
         assert isinstance(replicas.compression, Compression)
         tensors = plan.tensors
         self._codec = codec = make_codec(replicas.compression)
-        self._shapes = [jax.ShapeDtypeStruct(t.shape, t.dtype) for t in tensors]
+        self._shapes = to_shapes(tensors)
         # Gradients that the codec skips are sent as they are. All others are packed
         # into one flat bucket and compressed together.
         pushed = frozenset(i for i, t in enumerate(tensors) if t.needs_gradient)
@@ -69,9 +70,9 @@ class WireFormat:
         is_hogwild = isinstance(replicas.consistency, Hogwild)
         self.pull_chunks = _assign_chunks(plan, NUM_HOGWILD_CHUNKS if is_hogwild else 1)
         self.pull_order = [index for chunk in self.pull_chunks for index in chunk]
-        self.push_bytes = _count_bytes([*jax.tree.leaves(encoded), *plan.variables])
+        self.push_bytes = count_bytes([encoded, to_shapes(plan.variables)])
         trained = [tensor for tensor in tensors if tensor.is_updated]
-        self.pull_bytes = _count_bytes([*trained, *plan.variables])
+        self.pull_bytes = count_bytes(to_shapes([*trained, *plan.variables]))
 
     def init_residual(self) -> Array | None:
         """Returns the zero error feedback residual, or None if the codec uses none."""
@@ -146,7 +147,3 @@ def _assign_chunks(plan: Plan, num_chunks: int) -> list[list[int]]:
     ]
     chunks[0].extend(range(num_tensors, num_tensors + len(plan.variables)))
     return chunks
-
-
-def _count_bytes(arrays: Sequence[Any]) -> int:
-    return sum(math.prod(a.shape) * jnp.dtype(a.dtype).itemsize for a in arrays)

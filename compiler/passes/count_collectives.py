@@ -89,9 +89,14 @@ def count_collectives(
     partition = find_partition(axes, tensors, task)
     placeholders: tuple[StrategyTraffic, ...] = ()
     if partition is not None:
+        if task.gathers_batch:
+            raise ValueError(
+                f"`tensor over {partition.axis}` shards a user-defined model with "
+                "XLA's partitioner, which does not support "
+                "`diamond.gather_batch`: use `zero`"
+            )
         # XLA's SPMD partitioner inserts the collectives of its axis during compilation,
         # so only the weights that the other axes sum can be counted here.
-        _check_partitioned_loss(task, partition.axis)
         placeholders = (
             StrategyTraffic(partition.name, partition.axis, by_partitioner=True),
         )
@@ -131,16 +136,6 @@ def count_collectives(
 
     collectives = _trace_collectives(plan, step, param_shapes, variables, batch_shapes)
     return (*placeholders, *_group_traffic(plan, collectives + of_update))
-
-
-def _check_partitioned_loss(task: Task, axis: str) -> None:
-    """Rejects a loss with explicit collectives if XLA partitions the model."""
-    cause = f"`tensor over {axis}` shards a user-defined model with"
-    if task.gathers_batch:
-        raise ValueError(
-            f"{cause} XLA's partitioner, which does not support "
-            "`diamond.gather_batch`: use `zero`"
-        )
 
 
 def _trace_clipping(plan: Plan, max_norm: float) -> list[_Collective]:

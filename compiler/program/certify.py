@@ -219,14 +219,13 @@ def _read_step(
     plan: Plan, executables: Sequence[Compiled]
 ) -> tuple[list[Collective], list[Collective]]:
     """Returns a step's collectives as `(explicit, inserted by XLA's partitioner)`."""
-    axis_sizes = {axis.name: axis.size for axis in plan.axes}
     # The partitioner is exempt from the check only within its scope and over its axis.
     exempt = {(t.name, (t.axis,)) for t in plan.traffic if t.by_partitioner}
     explicit, inserted = [], []
     for executable in executables:
         hlo_text = executable.as_text()
         assert hlo_text is not None
-        for collective in read_collectives(hlo_text, axis_sizes):
+        for collective in read_collectives(hlo_text, plan.axis_sizes):
             if UNPARSED_GROUPS in collective.anomalies:
                 raise CertificateError(
                     f"exchange `{collective.scope or 'no exchange'}`: cannot parse "

@@ -13,10 +13,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, groupby
 
+from diamond.compiler.cost.compute import count_value_bytes
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
-from diamond.compiler.plan import ITEM_BYTES, TEMPORARIES, MeshAxis, Message, Plan
+from diamond.compiler.plan import TEMPORARIES, MeshAxis, Message, Plan
 from diamond.compiler.plan.exchanges import Exchange
 from diamond.compiler.plan.transports import Transport
 from diamond.compiler.program.explain_offload import (
@@ -311,9 +312,8 @@ def count_dense_bytes(plan: Plan, axis: MeshAxis) -> float:
         return 0.0
     tensors = plan.tensors if plan.tables else plan.local_tensors
     num_elements = sum(tensor.elements for tensor in tensors)
-    item_bytes = ITEM_BYTES["f64" if plan.precision == "fp64" else "f32"]
     # A ring all-reduce is a reduce-scatter and an all-gather of (N-1)/N each.
-    return 2 * (axis.size - 1) / axis.size * num_elements * item_bytes
+    return 2 * (axis.size - 1) / axis.size * num_elements * count_value_bytes(plan)
 
 
 def format_ratio(sent_bytes: float, dense_bytes: float) -> str:

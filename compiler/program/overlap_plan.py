@@ -10,8 +10,9 @@ from collections.abc import Sequence
 
 import jax
 
+from diamond.compiler.cost.compute import count_value_bytes
 from diamond.compiler.passes.count_memory import name_mixer_state
-from diamond.compiler.plan import ITEM_BYTES, Exchange, MemoryItem, Plan
+from diamond.compiler.plan import Exchange, MemoryItem, Plan
 from diamond.compiler.program.split_step import select_overlappable
 from diamond.compiler.step.bound_exchanges import (
     BoundExchange,
@@ -104,6 +105,6 @@ def list_twin_memory(plan: Plan) -> list[MemoryItem]:
         if isinstance(agreement.consistency, Pipelined):
             num_elements *= agreement.consistency.delay
         max_elements[rule_key] = max(num_elements, max_elements.get(rule_key, 0))
-    value_bytes = ITEM_BYTES["f64" if plan.precision == "fp64" else "f32"]
+    value_bytes = count_value_bytes(plan)
     num_bytes = 2 * sum(max_elements.values()) * value_bytes  # Inputs and means.
     return [*states, MemoryItem("values being exchanged, and their mean", num_bytes)]

@@ -143,13 +143,12 @@ def _remove_shifts(
     Padding moves the shards' boundaries, so each of n devices passes (n - 1) / n of the
     padding on to the next one.
     """
-    sizes = {axis.name: axis.size for axis in plan.axes}
     expected: list[Collective] = []
     unnamed: list[Collective] = []
     others: list[Collective] = []
     for c in collectives:
         if c.padding:
-            n = math.prod(sizes[name] for name in c.spanned_axes)
+            n = math.prod(plan.axis_sizes[name] for name in c.spanned_axes)
             pairs = tuple((i, i + 1) for i in range(n - 1))
             dtype, elements = c.messages[0].dtype, c.padding * (n - 1) // n
             shift = Message("collective-permute", dtype, elements, pairs=pairs)
