@@ -29,7 +29,7 @@ from diamond.compiler.step.clipping import (
     clip_by_global_norm,
     find_param_sharding_axes,
 )
-from diamond.compiler.step.replica_gradient import ShardedModel
+from diamond.compiler.step.context import make_sharded_model
 from diamond.compiler.step.task import Task
 from diamond.compiler.step.xla_partition import find_partition
 
@@ -102,18 +102,8 @@ def count_collectives(
         )
         if not has_weights:
             return (*placeholders, *_group_traffic(plan, of_update))
-        axes = tuple(axis for axis in axes if axis.name != partition.axis)
         param_shapes = task.abstract_params()
-    model = ShardedModel(
-        axes,
-        tensors,
-        task,
-        plan.accumulate,
-        plan.remat,
-        plan.precision,
-        plan.seed,
-        plan.tables,
-    )
+    model = make_sharded_model(plan, task, partition)
 
     def step(params: Any, variables: Any, batch: Any) -> Any:
         """Runs the parts of a training step that communicate within a replica."""

@@ -166,26 +166,32 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     if task.sharded_optimizer is not None:
         optimizer = task.sharded_optimizer(ParamLayout(plan.axes, plan.tensors))
     optimizer = with_clipping(optimizer, plan.clip, sharding_axes, needs_gradient)
-    # XLA handles the partitioned axis, so the manually sharded model must not see it.
-    xla_axis = partition.axis if partition else None
-    manual_axes = tuple(axis for axis in plan.axes if axis.name != xla_axis)
     return StepContext(
         plan=plan,
         task=task.with_optimizer(optimizer),
         mesh=mesh,
         exchanges=exchanges,
         replica_dims=replica_dims,
-        model=ShardedModel(
-            manual_axes,
-            plan.tensors,
-            task,
-            num_microbatches=plan.accumulate,
-            remat=plan.remat,
-            precision=plan.precision,
-            seed=plan.seed,
-            tables=plan.tables,
-        ),
+        model=make_sharded_model(plan, task, partition),
         specs=make_specs(plan, replica_dims, task),
         partition=partition,
         frozen=find_frozen_leaves(plan),
+    )
+
+
+def make_sharded_model(
+    plan: Plan, task: Task, partition: XlaPartition | None
+) -> ShardedModel:
+    """Returns what computes a replica's gradient over the plan's manual axes."""
+    # XLA handles the partitioned axis, so the manually sharded model must not see it.
+    xla_axis = partition.axis if partition else None
+    return ShardedModel(
+        tuple(axis for axis in plan.axes if axis.name != xla_axis),
+        plan.tensors,
+        task,
+        num_microbatches=plan.accumulate,
+        remat=plan.remat,
+        precision=plan.precision,
+        seed=plan.seed,
+        tables=plan.tables,
     )
