@@ -104,7 +104,8 @@ def differentiate_by_blocks(
     if not are_blocks_alike(model.tensors):
         raise ValueError(
             "`offload = parameters` runs one program for all blocks, but the optimizer "
-            "freezes them differently: use `offload = optimizer`"
+            "freezes them differently; support for this is not built yet: use "
+            "`offload = optimizer`"
         )
     num_blocks, count = len(params[BLOCKS]), model.num_microbatches
     if model.task.weighted_loss is not None:

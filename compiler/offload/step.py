@@ -53,8 +53,9 @@ class OffloadedLowering(Lowering):
         plan, shapes = context.plan, self.abstract_state()
         if context.partition is not None:
             raise ValueError(
-                f"`offload` cannot cut a step that XLA partitions, as it does for "
-                f"`tensor over {context.partition.axis}` of your own model: use `zero`"
+                "`offload` cannot cut a step that XLA partitions, as it does for "
+                f"`tensor over {context.partition.axis}` of your own model; support "
+                "for this is not built yet: use `zero`"
             )
         names = [get_layer_name(tensor.path) for tensor in plan.tensors]
         self.layers = jax.tree.unflatten(jax.tree.structure(shapes.params), names)
@@ -127,8 +128,9 @@ class OffloadedLowering(Lowering):
             if len(names) > 1:
                 raise ValueError(
                     "`offload` brings the optimizer state of one layer at a time, but "
-                    f"this step needs that of `{names[0]}` and `{names[1]}` together: "
-                    "use an optimizer that updates each layer alone, such as `adamw`"
+                    f"this step needs that of `{names[0]}` and `{names[1]}` together; "
+                    "support for this is not built yet: use an optimizer that updates "
+                    "each layer alone, such as `adamw`"
                 )
         return turns
 

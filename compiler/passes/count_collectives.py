@@ -93,7 +93,7 @@ def count_collectives(
             raise ValueError(
                 f"`tensor over {partition.axis}` shards a user-defined model with "
                 "XLA's partitioner, which does not support "
-                "`diamond.gather_batch`: use `zero`"
+                "`diamond.gather_batch`; this is not built yet: use `zero`"
             )
         # XLA's SPMD partitioner inserts the collectives of its axis during compilation,
         # so only the weights that the other axes sum can be counted here.

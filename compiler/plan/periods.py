@@ -45,8 +45,9 @@ def follow_rate(plan: Plan, schedule: Callable[[Any], Any] | None) -> Plan:
         return plan
     if schedule is None:
         raise ValueError(
-            "`by_rate` cannot read the learning rate of an optimizer from Python: name "
-            "the optimizer in the scheme, or use `by_loss`"
+            "`by_rate` cannot read the learning rate of an optimizer from Python; "
+            "support for this is not built yet: name the optimizer in the scheme, or "
+            "use `by_loss`"
         )
     periods, start = list_periods(agreement.consistency), agreement.rule_start
     marks = np.arange(start % periods[-1], max(plan.steps, start + 1), periods[-1])

@@ -48,8 +48,8 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
         if group is not None and task.sharded_loss is None:
             raise ValueError(
                 f"`{strategy} over {group.axis}` cannot shard the "
-                f"{_SHARDED_PARTS[strategy]} of a user-defined model: use `zero` or a "
-                "built-in model"
+                f"{_SHARDED_PARTS[strategy]} of a user-defined model; support for this "
+                "is not built yet: use `zero` or a built-in model"
             )
     loss: Loss
     if task.variables is not None:

@@ -376,14 +376,15 @@ def _make_pipeline(
         return None
     if task.gathers_batch:
         raise ValueError(
-            f"`pipeline over {axis.name}` does not support `gather_batch`, "
-            "because only the last stage computes the loss: use `zero`"
+            f"`pipeline over {axis.name}` does not support `gather_batch`, because "
+            "only the last stage computes the loss; support for this is not built yet: "
+            "use `zero`"
         )
     if task.pipeline_parts is None:
         raise ValueError(
-            f"`pipeline over {axis.name}` cannot combine a built-in model with "
-            "a user-defined loss: name the loss in the scheme, pass a user-defined "
-            "model too, or use `zero`"
+            f"`pipeline over {axis.name}` cannot combine a built-in model with a "
+            "user-defined loss; support for this is not built yet: name the loss in "
+            "the scheme, pass a user-defined model too, or use `zero`"
         )
     pooled_axes = find_pooled_axes(task, axes)
     parts = task.pipeline_parts(groups, pooled_axes)

@@ -89,7 +89,10 @@ class ReferenceEngine:
         sharding = make_replica_sharding(scheme, task.dims)
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
         if task.gathers_batch and any(axis.num_stragglers for axis in self.axes):
-            raise ValueError("`coded` does not support losses that call `gather_batch`")
+            raise ValueError(
+                "`coded` does not support losses that call `gather_batch`; this is not "
+                "built yet: remove `redundancy`"
+            )
         self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
         self.axis_sizes = tuple(axis.size for axis in self.axes)
         self.num_members = math.prod(self.axis_sizes)

@@ -10,6 +10,7 @@ parts (`check_stages`). Most violations are reported as *findings*, diagnostics 
 
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from types import UnionType
 from typing import Any
@@ -227,7 +228,9 @@ def _report_errors(make_finding: Callable[[str], Finding]) -> Iterator[None]:
     except Exception as error:
         first_line = str(error).partition("\n")[0]
         reason = f"fails with {type(error).__name__}: {first_line}"
-        raise LegalityError((make_finding(reason),)) from error
+        # A mistake in the user's code is no gap in Diamond.
+        finding = replace(make_finding(reason), is_unbuilt=False)
+        raise LegalityError((finding,)) from error
 
 
 def _are_equivalent(f: ApplyFn, g: ApplyFn, params: Params, batch: BatchShapes) -> bool:

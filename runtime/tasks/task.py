@@ -91,24 +91,28 @@ def make_task(
     if (model is not None or loss is not None) and find_experts(scheme) is not None:
         raise ValueError(
             "`expert` requires a built-in model and loss, because it replaces "
-            "feed-forward layers and adds an auxiliary loss: declare both in the scheme"
+            "feed-forward layers and adds an auxiliary loss; support for this is not "
+            "built yet: declare both in the scheme"
         )
     # These settings would have to rewrite a user-defined model's layers.
     if model is not None and scheme.train.adapt is not None:
         raise ValueError(
-            "`adapt` only applies to built-in models: in a user-defined model, add "
-            "`nnx.LoRA` layers and freeze the other parameters with `optax.partition`"
+            "`adapt` only applies to built-in models; support for others is not built "
+            "yet: in a user-defined model, add `nnx.LoRA` layers and freeze the other "
+            "parameters with `optax.partition`"
         )
     if model is not None and scheme.train.remat != "none":
         raise ValueError(
-            f"`remat = {scheme.train.remat}` only applies to built-in models: in a "
-            "user-defined model, wrap the blocks in `nnx.remat`"
+            f"`remat = {scheme.train.remat}` only applies to built-in models; support "
+            "for others is not built yet: in a user-defined model, wrap the blocks in "
+            "`nnx.remat`"
         )
     is_own = model is not None or loss is not None
     if is_own and scheme.train.offload == "parameters":
         raise ValueError(
             "`offload = parameters` needs the built-in `transformer` and a built-in "
-            "loss, which it cuts into blocks: use `offload = optimizer`"
+            "loss, which it cuts into blocks; support for this is not built yet: use "
+            "`offload = optimizer`"
         )
 
     if model is None:

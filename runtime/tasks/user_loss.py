@@ -104,8 +104,9 @@ def check_user_loss(
     if is_nested and scheme.train.accumulate > 1:
         raise ValueError(
             "the loss gathers an array that depends on another gathered one, which "
-            f"`accumulate = {scheme.train.accumulate}` does not support: pass only "
-            "outputs of the model to `diamond.gather_batch`, or remove `accumulate`"
+            f"`accumulate = {scheme.train.accumulate}` does not support; this "
+            "is not built yet: pass only outputs of the model to "
+            "`diamond.gather_batch`, or remove `accumulate`"
         )
     coupled = {"loss"} if gathered else set()
     if aux or not gathered:

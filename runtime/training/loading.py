@@ -85,12 +85,13 @@ def build_task(
     """Builds the model, loss and optimizer, starting from any pretrained weights."""
     if scheme.distill is not None and user_parts.model is not None:
         raise InvalidSchemeError(
-            "`distill` supports only built-in models: remove it, or use one of them"
+            "`distill` supports only built-in models; support for others is not built "
+            "yet: remove it, or use one of them"
         )
     if scheme.distill is not None and (user_parts.loss or user_parts.metrics):
         raise InvalidSchemeError(
-            "`distill` supports only the scheme's loss and metrics: remove it, or use "
-            "those"
+            "`distill` supports only the scheme's loss and metrics; support for others "
+            "is not built yet: remove it, or use those"
         )
     # A process that holds only its own site's data cannot read a full sample batch.
     has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
