@@ -1,7 +1,7 @@
 """A minimal reader and writer for the safetensors format.
 
 Files are memory-mapped, so each device reads only its shard of a tensor. The official
-`safetensors` package is not used because it cannot slice bfloat16 tensors into NumPy.
+`safetensors` package is not used because it cannot slice fp8 tensors into NumPy.
 
 A file consists of an 8-byte header length, a JSON header with each tensor's dtype,
 shape and byte range, and the raw data in row-major, little-endian order.
