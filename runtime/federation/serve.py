@@ -234,12 +234,11 @@ def _train(
         )
         coordinator = RoundCoordinator(
             replace(make_round_config(scheme, min_sites), has_sites=True),
-            scheme.train,
+            controller,
             study.has_exchange,
             transport.find_start,
             log_event,
             transport.find_holders,
-            controller,
         )
         run_event_loop(
             coordinator,

@@ -56,13 +56,12 @@ def make_coordinator(
         return ServerCoordinator(job, start_step, min_members, log_event, controller)
     return RoundCoordinator(
         make_round_config(scheme, min_members),
-        scheme.train,
+        controller,
         has_exchange=lambda clock: uses_outermost_axis(
             plan, find_due_exchanges(plan, clock)
         ),
         find_start=find_start,
         log_event=log_event,
-        controller=controller,
     )
 
 

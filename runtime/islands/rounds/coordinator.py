@@ -10,7 +10,6 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from diamond.dsl.vocabulary import Train
 from diamond.runtime.islands.coordination import (
     STARTUP_GRACE_SECONDS,
     LogEventFn,
@@ -20,12 +19,10 @@ from diamond.runtime.islands.decisions import Decisions
 from diamond.runtime.islands.messages import MEASURED, NON_FINITE, READY, Array, Message
 from diamond.runtime.islands.roster import Roster
 from diamond.runtime.islands.rounds import protocol
-from diamond.runtime.islands.rounds.events import log_round
 from diamond.runtime.islands.rounds.protocol import Instruction, encode_instruction
 from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import CONVERGED
-from diamond.runtime.training.schedule import make_schedule
 
 _ROLLBACK = Message({"kind": "rollback"})
 
@@ -35,26 +32,23 @@ class RoundCoordinator:
 
     Args:
         config: Group size and quorum settings.
-        train: Provides the number of steps and the evaluation and checkpoint periods.
+        controller: Has the run's options and history.
         has_exchange: Whether a given optimizer step has collectives across members.
         find_start: Returns `(step, clock)` of the latest checkpoint, or `(0, 0)`.
-        log_event: Receives every decision, for metrics and replay.
+        log_event: Receives every decision, in the on-disk format of `journal`.
         find_holders: Selects the ready members that have a step's checkpoint.
-        controller: Has the history of a resumed run. By default, there is none.
     """
 
     def __init__(
         self,
         config: protocol.RoundConfig,
-        train: Train,
+        controller: RunController,
         has_exchange: Callable[[int], bool],
         find_start: Callable[[], tuple[int, int]],
         log_event: LogEventFn,
         find_holders: Callable[[list[int], int], list[int]] = lambda ready, _: ready,
-        controller: RunController | None = None,
     ) -> None:
         self._config, self._log_event = config, log_event
-        controller = controller or RunController(make_schedule(train))
         self._decisions = Decisions(controller, config.num_ranks)
         self._has_exchange, self._find_start = has_exchange, find_start
         self._find_holders, self._is_stopping = find_holders, False
@@ -293,9 +287,17 @@ class RoundCoordinator:
         # Prefer a leader that is in the group, and so is not a known straggler.
         leader = next((m for m in up_to_date if m in self._group), up_to_date[0])
         self._state_sources |= dict.fromkeys(receivers, leader)
-        takers, meets = roster.get_ranks(receivers), self._is_exchange_due
-        log_round(
-            self._log_event, self._round, shard_ids, meets, roster[leader], takers
+        for rank in self._round.newcomers:
+            self._log_event("joined", place=rank, step=step)
+        self._log_event(
+            "dealt",
+            step=step,
+            places=list(shard_ids),
+            lots=list(shard_ids.values()),
+            meets=self._is_exchange_due,
+            giver=roster[leader],
+            takers=roster.get_ranks(receivers),
+            newcomers=self._round.newcomers,
         )
 
         duties = replace(self._round, **decisions.plan(previous.step, step))

@@ -20,6 +20,8 @@ from diamond.runtime.islands.rounds.protocol import (
     decode_instruction,
     encode_contributions,
 )
+from diamond.runtime.training.controller import RunController
+from diamond.runtime.training.schedule import make_schedule
 
 LEG = 4
 STEPS = 40
@@ -43,7 +45,7 @@ class Simulation:
         self.events = []
         self.coordinator = RoundCoordinator(
             config,
-            Train(steps=STEPS),
+            RunController(make_schedule(Train(steps=STEPS))),
             lambda step: step % LEG == LEG - 1,
             lambda: (0, 0),
             lambda event, **fields: self.events.append({"event": event, **fields}),
