@@ -27,7 +27,7 @@ from diamond.runtime.federation.results import decode_result, encode_result
 from diamond.runtime.federation.study import Study, check_site_scheme, plan_study
 from diamond.runtime.federation.summaries import make_stand_in
 from diamond.runtime.federation.transport import SiteTransport
-from diamond.runtime.islands.check import find_group_problem
+from diamond.runtime.islands.check import find_invalid_size
 from diamond.runtime.islands.event_loop import POLL_SECONDS, run_event_loop
 from diamond.runtime.islands.journal import open_journal
 from diamond.runtime.islands.result import collect_result
@@ -136,15 +136,15 @@ def _choose_min_sites(scheme: Scheme, wanted: int | None) -> int:
     if wanted is not None and wanted > num_sites:
         raise SetupError(f"--min-sites {wanted}, but the mesh has only {num_sites}")
     config = make_round_config(scheme, wanted or num_sites // 2 + 1)
-    for size in reversed(range(config.min_group_size, num_sites)):
-        if problem := find_group_problem(scheme, size):
-            if wanted is None and config.quorum is None:
-                return size + 1
-            raise SetupError(
-                f"{size} of {num_sites} sites cannot exchange: {problem}; change the "
-                f"scheme, or raise --min-sites and any `quorum` to {size + 1}"
-            )
-    return config.min_members
+    if (invalid := find_invalid_size(scheme, config)) is None:
+        return config.min_members
+    size, problem = invalid
+    if wanted is None and config.quorum is None:
+        return size + 1
+    raise SetupError(
+        f"{size} of {num_sites} sites cannot exchange: {problem}; change the "
+        f"scheme, or raise --min-sites and any `quorum` to {size + 1}"
+    )
 
 
 def _open_record(

@@ -14,8 +14,7 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from diamond.compiler.islands.island import Island, uses_outermost_axis
-from diamond.compiler.plan.plan import find_due_exchanges
+from diamond.compiler.islands.island import Island
 from diamond.compiler.step.state import State
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.support import check_support
@@ -92,6 +91,7 @@ class Study:
     Attributes:
         session: The scheme with its task and plan.
         island: The steps of one site, which are compiled on first use.
+        has_exchange: Returns whether the sites exchange in a zero-based step.
         num_sites: Size of the outermost mesh axis.
         num_steps: Length of the run.
         step_examples: Number of examples that a site trains on in a step.
@@ -106,16 +106,12 @@ class Study:
         shapes = session.data.example_shapes()
         with wrap_value_errors():
             self.island = Island(scheme, task, session.plan, shapes, devices)
+        self.has_exchange = self.island.has_collectives
         self.step_examples = self.island.program.plan.batch
         if session.regime.step_reads_all_rows:
             assert isinstance(session.data, SiteDataset)
             own = session.data.datasets.values()
             self.step_examples = sum(data.num_examples or 0 for data in own)
-
-    def has_exchange(self, step: int) -> bool:
-        """Returns whether the sites exchange in a zero-based step."""
-        plan = self.session.plan
-        return uses_outermost_axis(plan, find_due_exchanges(plan, step))
 
     def find_round_end(self, start: int) -> int:
         """Returns the number of steps taken after the round that begins at `start`."""

@@ -7,13 +7,11 @@ push to a parameter server, each gradient must be decodable by itself. The launc
 checks this before it starts any process.
 """
 
-from collections.abc import Iterator
-
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme, members
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.failures import SetupError
-from diamond.runtime.islands.rounds.protocol import make_round_config
+from diamond.runtime.islands.rounds.protocol import RoundConfig, make_round_config
 from diamond.runtime.processes.elastic import find_size_problem
 
 
@@ -34,11 +32,16 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
             f"--engine actors requires replicas on the outermost axis `{axis.name}`; "
             "move an axis with a `replicas` block to the front of the mesh"
         )
-    problems = members.find_server_problems(scheme)
-    if not members.needs_server(members.find_outer_replicas(scheme)):
-        problems = _find_size_problems(scheme, min_members)
-    if message := "\n".join(problems):
-        raise SetupError(message)
+    if members.needs_server(members.find_outer_replicas(scheme)):
+        if message := "\n".join(members.find_server_problems(scheme)):
+            raise SetupError(message)
+    elif invalid := find_invalid_size(scheme, make_round_config(scheme, min_members)):
+        size, problem = invalid
+        raise SetupError(
+            f"{size} of {axis.size} members cannot exchange: {problem}; change the "
+            f"scheme, or pass --hosts {size + 1}:{axis.size} and raise any "
+            f"`quorum` to {size + 1}"
+        )
 
 
 def find_group_problem(scheme: Scheme, size: int) -> str | None:
@@ -49,16 +52,10 @@ def find_group_problem(scheme: Scheme, size: int) -> str | None:
     return find_size_problem(members.resize_members(scheme, size), size)
 
 
-def _find_size_problems(scheme: Scheme, min_members: int) -> Iterator[str]:
-    """Yields the problem of the largest invalid group size, if there is one."""
-    config = make_round_config(scheme, min_members)
-    num_ranks = config.num_ranks
+def find_invalid_size(scheme: Scheme, config: RoundConfig) -> tuple[int, str] | None:
+    """Returns the largest invalid group size that `config` allows, and its problem."""
     # Search downwards, so that the suggested minimum excludes all invalid sizes.
-    for size in reversed(range(config.min_group_size, num_ranks)):
+    for size in reversed(range(config.min_group_size, config.num_ranks)):
         if problem := find_group_problem(scheme, size):
-            yield (
-                f"{size} of {num_ranks} members cannot exchange: {problem}; change the "
-                f"scheme, or pass --hosts {size + 1}:{num_ranks} and raise any "
-                f"`quorum` to {size + 1}"
-            )
-            return
+            return size, problem
+    return None
