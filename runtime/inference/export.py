@@ -143,9 +143,7 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
     """Returns the tokenizer and config files to ship with the weights, by name."""
     data = run.scheme.data
     tokenizer = data.tokenizer if isinstance(data, Text) else None
-    if tokenizer is None and not run.has_preprocessing:
-        return {}
-    preprocessing = run.read_preprocessing()
+    preprocessing = run.read_preprocessing(is_required=tokenizer is not None)
     files = {}
     pretrained_files = decode_files(preprocessing.get("pretrained", {}))
     if isinstance(data, Text) and tokenizer is not None:

@@ -128,7 +128,7 @@ def find_stale_files(
 
 def _read_origin(run: TrainedRun) -> dict[str, Any]:
     """Returns the place and digest of the run's base. A release's run has neither."""
-    origin = run.read_preprocessing().get(ORIGIN_KEY) if run.has_preprocessing else None
+    origin = run.read_preprocessing(is_required=False).get(ORIGIN_KEY)
     return origin if isinstance(origin, dict) else {}
 
 

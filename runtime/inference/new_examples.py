@@ -104,7 +104,8 @@ def read_new_examples(
     if ids and not (is_table and paths[0].suffix not in (".npy", ".npz")):
         raise DataError(f"only a table has columns such as `{ids[0]}`")
     if not paths or len(paths) < len(elements):
-        return _wrap_values(run, _read_batch_form(run), source, forward)
+        form = run.read_preprocessing(is_required=False)
+        return _wrap_values(run, form, source, forward)
     if len(paths) > 1 and not isinstance(data, Images):
         raise DataError(
             "a list of paths is only supported for a run on `images`: pass one file at "
@@ -112,7 +113,7 @@ def read_new_examples(
         )
     path = paths[0]
     if len(paths) == 1 and path.suffix in (".npy", ".npz"):
-        form = _read_batch_form(run)
+        form = run.read_preprocessing(is_required=False)
         if forward is not None or list_inputs(form):
             return _wrap_values(run, form, _read_arrays(path), forward)
         key = data.inputs if isinstance(data, Arrays) else "x"
@@ -126,10 +127,6 @@ def read_new_examples(
         with explain_missing_library("table", "pyarrow"):
             return _read_table(run, data, path, ids)
     raise DataError(f"{path} is neither a .npy nor a .npz file")
-
-
-def _read_batch_form(run: TrainedRun) -> dict[str, Any]:
-    return run.read_preprocessing() if run.has_preprocessing else {}
 
 
 def _wrap_values(

@@ -151,7 +151,7 @@ def _read_tokenizer(
     """Returns the tokenizer of the data or else of the base, and the end tokens."""
     data = run.scheme.data
     has_tokenizer = isinstance(data, Text) and data.tokenizer is not None
-    inputs = run.read_preprocessing() if has_tokenizer or run.has_preprocessing else {}
+    inputs = run.read_preprocessing(is_required=has_tokenizer)
     files = decode_files(inputs.get("pretrained", {}))
     end_tokens = find_end_tokens(files)
     if isinstance(data, Text) and not has_tokenizer:

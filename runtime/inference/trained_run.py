@@ -60,20 +60,20 @@ class TrainedRun(NamedTuple):
     has_user_loss: bool
     other_members: tuple[Tensors, ...] = ()
 
-    @property
-    def has_preprocessing(self) -> bool:
-        """Whether the run saved preprocessing state."""
-        return (self.directory / INPUTS_FILE).exists()
-
-    def read_preprocessing(self, name: str = INPUTS_FILE) -> dict[str, Any]:
+    def read_preprocessing(
+        self, name: str = INPUTS_FILE, *, is_required: bool = True
+    ) -> dict[str, Any]:
         """Reads saved preprocessing state, such as the tokenizer or column means.
 
         Args:
             name: Name of the JSON file in the run directory.
+            is_required: If false, a missing file counts as empty.
 
         Raises:
             SetupError: If the file is missing or corrupt.
         """
+        if not (is_required or (self.directory / name).exists()):
+            return {}
         try:
             data = files.read_regular(self.directory, name, MAX_INPUTS_BYTES)
             return check_type(dict, parse_json(data))

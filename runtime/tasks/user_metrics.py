@@ -8,7 +8,6 @@ Unless the user says otherwise, the outputs are those of the loss's first call o
 model, so that they have the same inputs, masks included.
 """
 
-import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -210,13 +209,8 @@ def keep_outputs(task: Task) -> Task:
 
 def with_outputs(task: Task, predict: Callable[[Params, Batch], Any]) -> Task:
     """Makes `task.measure` return the result of `predict` too."""
-    return task._replace(measure=functools.partial(_measure, task.measure, predict))
 
+    def measure(params: Params, batch: Batch) -> dict[str, Any]:
+        return {**task.measure(params, batch), PREDICTED: predict(params, batch)}
 
-def _measure(
-    measure: Callable[..., Any],
-    predict: Callable[..., Any],
-    params: Params,
-    batch: Batch,
-) -> dict[str, Any]:
-    return {**measure(params, batch), PREDICTED: predict(params, batch)}
+    return task._replace(measure=measure)
