@@ -210,9 +210,8 @@ class CheckpointStore(CheckpointReader):
                 meta = meta | {frozen.META_KEY: reference._asdict()}
             content = Manifest(step, meta, leaves.record_leaves(state), ())
             finish_write = self._start_write(path, arrays, content, cancelled=cancelled)
-        best_step = (
-            self.best_step
-        )  # By the end, it may be a step that is not yet saved.
+        # By the end, it may be a step that is not yet saved.
+        best_step = self.best_step
 
         def finish() -> None:
             with wrap_io_errors(failure):

@@ -36,10 +36,8 @@ class Handover:
         self._study, self._reception, self._run = study, reception, run
         self._record = record = reception.record
         assert record.result is not None
-        self._note, self._models = (
-            reception.note,
-            ModelStore(study, run, reception.note),
-        )
+        self._note = reception.note
+        self._models = ModelStore(study, run, reception.note)
         self._step = get_model_step(record.result)
         finish = {key: record.result[key] for key in RESULT_KEYS}
         finish |= {"kind": protocol.FINISH, "history": record.find_history(self._step)}

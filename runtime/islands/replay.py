@@ -219,10 +219,7 @@ def _filter_events(events: Events, name: str) -> Events:
 def _load_final_checkpoint(job: Job, events: Events) -> dict[str, Any]:
     """Loads all arrays of the last checkpoint mentioned in `events`."""
     step = max(event["step"] for event in _filter_events(events, "saved"))
-    if step not in job.store.checkpoints.all_steps():
-        raise RunError(
-            f"{job.store.checkpoints.directory} has no checkpoint for step {step:,}"
-        )
-    return job.store.checkpoints.load_arrays(
-        step, ("",)
-    )  # the empty prefix matches every name
+    checkpoints = job.store.checkpoints
+    if step not in checkpoints.all_steps():
+        raise RunError(f"{checkpoints.directory} has no checkpoint for step {step:,}")
+    return checkpoints.load_arrays(step, ("",))  # the empty prefix matches every name
