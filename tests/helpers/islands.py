@@ -15,9 +15,9 @@ from diamond.runtime.islands.event_loop import run_event_loop
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_compiled, replay_reference
 from diamond.runtime.islands.roles import compile_member, make_coordinator
-from diamond.runtime.islands.transports.threads import ThreadTransport
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.session import open_session
+from tests.helpers.mortal_threads import MortalThreads
 
 STEPS, BOUND = 16, 1e-10
 ADAM = "adamw(lr = warmup_cosine(peak = 1e-2, warmup = 3 steps))"
@@ -89,7 +89,7 @@ class Run(NamedTuple):
 
 
 def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **fates):
-    """Trains a scheme; `delays` and `kill_at` are those of `ThreadTransport`."""
+    """Trains a scheme; `delays` and `kill_at` are those of `MortalThreads`."""
     session, train = compile_scheme(text)
     job, events = (
         Job(session, RunDirectory(folder)),
@@ -100,7 +100,7 @@ def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **f
         events.append({"event": event, **fields})
 
     coordinator = make_coordinator(job, min_members, job.find_start, log_event)
-    with ThreadTransport(
+    with MortalThreads(
         lambda _, link: train(job, link), seed=seed, **fates
     ) as transport:
         run_event_loop(

@@ -75,8 +75,6 @@ class ThreadTransport:
         seed: Seed of the simulated delays.
         delays: Mean simulated seconds per message, by member id (default
             `DEFAULT_DELAY_SECONDS`). Each delay is uniform within 50% of the mean.
-        kill_at: Simulated time at which to kill a member, by member id. A member that
-            starts after that time is killed immediately.
 
     Example:
         >>> def greet(member, link):
@@ -93,10 +91,8 @@ class ThreadTransport:
         *,
         seed: int,
         delays: Mapping[int, float] | None = None,
-        kill_at: Mapping[int, float] | None = None,
     ) -> None:
-        self._run, self._seed = run, seed
-        self._delays, self._kill_at = delays or {}, kill_at or {}
+        self._run, self._seed, self._delays = run, seed, delays or {}
         self._threads: dict[int, _MemberThread] = {}  # of members that have not ended
         self._arrivals: list[_Arrival] = []  # a heap
         self._serials = itertools.count()
@@ -111,8 +107,6 @@ class ThreadTransport:
 
     def start(self, member: int) -> None:
         """Starts a member's thread, and runs it until it blocks."""
-        if member in self._kill_at:
-            self._schedule(max(self._kill_at[member], self._time), member, KILLED)
         self._threads[member] = _MemberThread(member, self._run, self._seed)
         self._threads[member].start()
         self._run_turn(member)

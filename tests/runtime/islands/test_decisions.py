@@ -17,7 +17,6 @@ from diamond.runtime.islands.journal import read_events
 from diamond.runtime.islands.launch import launch_islands
 from diamond.runtime.islands.replay import select_last_launch
 from diamond.runtime.islands.result import IslandCounts
-from diamond.runtime.islands.transports.threads import ThreadTransport
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.result import TrainingResult
@@ -25,6 +24,7 @@ from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from tests.helpers.islands import Run, compile_scheme, simulate, write_scheme
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.mortal_threads import MortalThreads
 
 pytestmark = pytest.mark.usefixtures("fp64")
 ROUNDS = "consistency = synchronous"
@@ -44,7 +44,7 @@ def launch(text, folder, log=None, **fates):
 
     return launch_islands(
         session.scheme,
-        ThreadTransport(run_member, seed=0, **fates),
+        MortalThreads(run_member, seed=0, **fates),
         NoProgress(),
         root=folder.parent,
         run_dir=folder,

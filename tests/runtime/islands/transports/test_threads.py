@@ -8,6 +8,7 @@ import pytest
 
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.threads import ThreadTransport
+from tests.helpers.mortal_threads import MortalThreads
 
 
 def converse(until=3.0, **options):
@@ -21,7 +22,7 @@ def converse(until=3.0, **options):
             link.send(Message({}))
             link.receive()
 
-    with ThreadTransport(ask, **options) as transport:
+    with MortalThreads(ask, **options) as transport:
         for member in range(3):
             transport.start(member)
         while transport.now() < until:
