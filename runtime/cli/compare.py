@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.evaluation import Best, is_lower_better
 from diamond.runtime.cli import options
 from diamond.runtime.cli.compare_costs import compare_costs
 from diamond.runtime.cli.compare_variants import list_variants, parse_link, parse_sweeps
-from diamond.runtime.cli.plot import require_matplotlib
+from diamond.runtime.cli.plot import prepare_chart
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 
 if TYPE_CHECKING:
@@ -161,9 +161,7 @@ def compare(
             raise click.UsageError(f"{flag} needs a target, as in --to loss=1.8")
     link = None if link_text is None else parse_link(link_text)
     if plot_path:
-        with require_matplotlib():
-            from diamond.runtime.cli.chart_files import check_chart_path
-        plot_path = check_chart_path(plot_path, "compare")
+        plot_path = prepare_chart(plot_path, "compare")
     variants = list_variants(files, sweeps)
     if target is None:
         return compare_costs(

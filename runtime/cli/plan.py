@@ -15,7 +15,7 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.fmt import rewrite_file
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json, print_note
-from diamond.runtime.cli.plot import require_matplotlib
+from diamond.runtime.cli.plot import prepare_chart
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 
@@ -111,9 +111,7 @@ def plan(
     if write:
         holes.check_writable(source, overrides)
     if plot_path:
-        with require_matplotlib():
-            from diamond.runtime.cli.chart_files import check_chart_path
-        plot_path = check_chart_path(plot_path, "plan")
+        plot_path = prepare_chart(plot_path, "plan")
     with freeze_imports():
         from diamond.runtime.planning import planner, report
 

@@ -5,8 +5,6 @@ The curves are read from the metrics log of each run directory and drawn by
 imported when the command runs.
 """
 
-import contextlib
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -15,16 +13,16 @@ from diamond.runtime.cli import options
 from diamond.runtime.failures import SetupError
 
 
-@contextlib.contextmanager
-def require_matplotlib() -> Iterator[None]:
-    """Converts an `ImportError` in the block to a `SetupError` with install advice."""
+def prepare_chart(path: Path, command: str) -> Path:
+    """Like `check_chart_path`, but says how to install matplotlib if it is missing."""
     try:
-        yield
+        from diamond.runtime.cli.chart_files import check_chart_path
     except ImportError as error:
         raise SetupError(
             "plotting requires matplotlib: install it with "
             "`pip install 'diamondc[plot]'`"
         ) from error
+    return check_chart_path(path, command)
 
 
 @click.command(
@@ -62,13 +60,11 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> Non
     steps, wall-clock time and bytes sent per device. A star marks the best checkpoint
     if train.keep tracks one. Requires matplotlib: `pip install 'diamondc[plot]'`.
     """
+    to = prepare_chart(to, "plot")
     from diamond.dsl.diagnostics.wording import format_count
+    from diamond.runtime.monitoring.plot import plot_runs
     from diamond.runtime.training.run_directory import list_runs
 
-    with require_matplotlib():
-        from diamond.runtime.cli.chart_files import check_chart_path
-        from diamond.runtime.monitoring.plot import plot_runs
-    to = check_chart_path(to, "plot")
     run_dirs = runs or list_runs(Path("runs"))
     left_out = plot_runs(run_dirs, to, axis, metric)
     for name in left_out:

@@ -5,7 +5,8 @@ Figures are built without `pyplot`, so no display is needed. Import this module 
 since matplotlib is an optional dependency.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -123,8 +124,7 @@ def _plot_panels(
     panels: Sequence[_Panel], curves: Sequence[Curve], metric: str, path: Path
 ) -> None:
     """Saves a row of panels that share the metric's axis and one legend."""
-    with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(4.2 * len(panels), 4), dpi=200, layout="constrained")
+    with open_figure(path, 4.2 * len(panels), 4) as figure:
         subplots = figure.subplots(1, len(panels), sharey=True)
         for ax, panel in zip(subplots, panels, strict=True):
             _draw_panel(ax, panel, curves)
@@ -139,7 +139,6 @@ def _plot_panels(
         key = ", ".join(kind for kind, is_drawn in kinds.items() if is_drawn)
         subplots[0].set_ylabel(f"{metric} ({key})", parse_math=False)
         _add_legend(figure, curves)
-        save_figure(figure, path)
 
 
 def _add_legend(figure: Figure, curves: Sequence[Curve]) -> None:
@@ -219,9 +218,7 @@ def plot_bars(
     if limits:
         ends = [(x, *limits.get(name, (x, x))) for name, x in bars.items()]
         errors = [[x - low for x, low, _ in ends], [high - x for x, _, high in ends]]
-    with mpl.rc_context(STYLE):
-        height = 1 + 0.4 * len(bars)
-        figure = Figure(figsize=(8, height), dpi=200, layout="constrained")
+    with open_figure(path, 8, 1 + 0.4 * len(bars)) as figure:
         ax = figure.subplots()
         container = ax.barh(
             list(bars), list(bars.values()), xerr=errors, color=COLOURS[0]
@@ -233,12 +230,18 @@ def plot_bars(
         ax.margins(x=0.12)  # for the numbers beside the bars
         ax.xaxis.set_major_formatter(EngFormatter(unit))
         ax.set_xlabel(label, parse_math=False)
-        save_figure(figure, path)
 
 
-def save_figure(figure: Figure, path: Path) -> None:
-    """Saves a figure in the format that the suffix names, or raises a `SetupError`."""
-    try:
-        figure.savefig(path)
-    except (OSError, ValueError) as error:  # ValueError: an unknown suffix
-        raise SetupError(f"{path} cannot be written: {format_reason(error)}") from error
+@contextlib.contextmanager
+def open_figure(
+    path: Path, width: float, height: float, dpi: int = 200
+) -> Iterator[Figure]:
+    """Yields a figure, and saves it as the suffix says, or raises a `SetupError`."""
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(width, height), dpi=dpi, layout="constrained")
+        yield figure
+        try:
+            figure.savefig(path)
+        except (OSError, ValueError) as error:  # ValueError: an unknown suffix
+            reason = format_reason(error)
+            raise SetupError(f"{path} cannot be written: {reason}") from error

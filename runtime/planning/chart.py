@@ -7,14 +7,12 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
-import matplotlib as mpl
 import numpy as np
-from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, FixedLocator, FuncFormatter, NullLocator
 
 from diamond.compiler.plan import MeshAxis
 from diamond.dsl.diagnostics.wording import format_seconds
-from diamond.runtime.monitoring.plot import COLOURS, STYLE, save_figure
+from diamond.runtime.monitoring.plot import COLOURS, open_figure
 from diamond.runtime.planning.candidates import Candidate
 from diamond.runtime.planning.decisions import describe_values
 from diamond.runtime.planning.search import Search
@@ -39,9 +37,8 @@ def plot_bandwidths(
     """
     assert axis.bandwidth
     bandwidths = axis.bandwidth * FACTORS
-    with mpl.rc_context(STYLE):
-        # A size by which `cli.chart_files` knows a chart that it may replace.
-        figure = Figure(figsize=(12.6, 4), dpi=200, layout="constrained")
+    # A size by which `cli.chart_files` knows a chart that it may replace.
+    with open_figure(path, 12.6, 4) as figure:
         ax = figure.subplots()
         for candidate, colour in zip(candidates, COLOURS, strict=False):
             moved = (
@@ -59,4 +56,3 @@ def plot_bandwidths(
         ax.set_xlabel(f"bandwidth of the link of {axis.name}", parse_math=False)
         ax.set_ylabel("time to the loss, estimated")
         figure.legend(loc="outside right upper", frameon=False, fontsize=8)
-        save_figure(figure, path)

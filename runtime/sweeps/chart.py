@@ -7,14 +7,12 @@ import math
 from pathlib import Path
 from typing import Any
 
-import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.vary import Choice, Domain
-from diamond.runtime.monitoring.plot import BEST_MARK, COLOURS, STYLE, save_figure
+from diamond.runtime.monitoring.plot import BEST_MARK, COLOURS, open_figure
 from diamond.runtime.sweeps.report import name_paths
 from diamond.runtime.sweeps.search import Search
 
@@ -35,9 +33,7 @@ def plot_search(search: Search, path: Path) -> None:
     num_panels = 1 + len(domains)
     num_rows = math.ceil(num_panels / NUM_COLUMNS)
     shape = num_rows, math.ceil(num_panels / num_rows)
-    with mpl.rc_context(STYLE):
-        size = 4.2 * shape[1], 3.6 * shape[0] + 0.4
-        figure = Figure(figsize=size, dpi=150, layout="constrained")
+    with open_figure(path, 4.2 * shape[1], 3.6 * shape[0] + 0.4, dpi=150) as figure:
         axes = figure.subplots(*shape, sharey=True, squeeze=False).flatten()
         _draw_curves(axes[0], search)
         names = name_paths([domain.path for domain in domains])
@@ -51,7 +47,6 @@ def plot_search(search: Search, path: Path) -> None:
             figure.legend(
                 handles, labels, loc="outside upper center", ncols=6, frameon=False
             )
-        save_figure(figure, path)
 
 
 def _draw_curves(ax: Axes, search: Search) -> None:
