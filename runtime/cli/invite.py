@@ -19,13 +19,7 @@ WAIT_SECONDS, POLL_SECONDS = 20.0, 0.1
     )
 )
 @click.argument("run", type=options.LocalPath(file_okay=False))
-@click.option(
-    "--site",
-    type=click.IntRange(min=0),
-    required=True,
-    metavar="N",
-    help="Index of the site, from 0.",
-)
+@options.site
 @click.option(
     "--address",
     metavar="HOST:PORT",

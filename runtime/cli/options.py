@@ -122,6 +122,14 @@ policy = click.option(
     "violates it is rejected before any data is opened.",
 )
 
+site = click.option(
+    "--site",
+    type=click.IntRange(min=0),
+    required=True,
+    metavar="N",
+    help="Index of the site, from 0.",
+)
+
 runs = click.argument(
     "runs",
     nargs=-1,

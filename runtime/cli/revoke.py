@@ -9,13 +9,7 @@ from diamond.runtime.cli import options
 
 @click.command(epilog=options.format_examples("diamondc revoke runs/study --site 1"))
 @click.argument("run", type=options.LocalPath(file_okay=False))
-@click.option(
-    "--site",
-    type=click.IntRange(min=0),
-    required=True,
-    metavar="N",
-    help="Index of the site, from 0.",
-)
+@options.site
 def revoke(run: Path, site: int) -> None:
     """Shut a site out of a served run.
 
