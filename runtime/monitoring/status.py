@@ -18,8 +18,8 @@ from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.monitoring.member_status import MemberStatus, read_members
 from diamond.runtime.storage import files
+from diamond.runtime.storage.event_log import iter_events
 from diamond.runtime.storage.lock import RESTART_LOCK, find_owner
 from diamond.runtime.storage.run_layout import (
     JOURNAL_FILE,
@@ -40,6 +40,24 @@ from diamond.runtime.training.metrics import (
 MAX_RUN_INFO_BYTES = 2**16
 MAX_MEMBERS = 2**16
 NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
+_MEMBER_EVENTS = ("started", "begun", "joined", "lost", "saved")
+
+
+@dataclass(slots=True)
+class MemberStatus:
+    """One rank of the outermost mesh axis, in the run's latest launch.
+
+    Attributes:
+        rank: Its index along the axis, which for a site is the site's number.
+        state: `"awaited"` until it first trains, then `"present"` or `"lost"`.
+        since_step: The step at which it got into that state.
+        times_lost: How often it was lost.
+    """
+
+    rank: int
+    state: str = "awaited"
+    since_step: int | None = None
+    times_lost: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +121,7 @@ def read_status(run_dir: Path) -> RunStatus:
         if type(num_ranks := info.get("members")) is int and num_ranks <= MAX_MEMBERS:
             members = [MemberStatus(rank) for rank in range(num_ranks)]
             with contextlib.suppress(FileNotFoundError):
-                members, reported_step = read_members(run_dir, num_ranks)
+                members, reported_step = _read_members(run_dir, num_ranks)
     loss_records = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     last_record = loss_records[-1] if loss_records else {}
     evaluations = extract_evaluations(records)
@@ -112,7 +130,8 @@ def read_status(run_dir: Path) -> RunStatus:
     total_steps = info.get("steps")
     if total_steps is None and saved_steps:
         total_steps = _read_saved_length(run, saved_steps[-1])
-    step = max([reported_step, *saved_steps, *(record["step"] for record in records)])
+    checkpoint = max([reported_step, *saved_steps])
+    step = max([checkpoint, *(record["step"] for record in records)])
     stop_rule = _read_stop_rule(info)
     # A run may fail after it has logged its last step, so only a checkpoint ends it.
     # A sweep deletes those of a trial that has ended.
@@ -146,12 +165,37 @@ def read_status(run_dir: Path) -> RunStatus:
         evaluated_step=evaluated_step,
         examples_per_second=last_record.get("examples_per_second"),
         seconds_left=seconds_left,
-        checkpoint=max([reported_step, *saved_steps])
-        if saved_steps or reported_step
-        else None,
+        checkpoint=checkpoint if saved_steps or reported_step else None,
         process=owner,
         members=members,
     )
+
+
+def _read_members(run_dir: Path, num_ranks: int) -> tuple[list[MemberStatus], int]:
+    """Returns each rank's status, and the step that the members last saved, or 0.
+
+    Raises:
+        OSError: If the event log cannot be read.
+    """
+    members = [MemberStatus(rank) for rank in range(num_ranks)]
+    saved_step = 0
+    for event in iter_events(run_dir, _MEMBER_EVENTS):
+        name, step = event["event"], event.get("step")
+        if name == "started":
+            members = [MemberStatus(rank) for rank in range(num_ranks)]
+        if type(step) is not int:
+            continue
+        if name in ("begun", "saved"):
+            saved_step = step
+        ranks = event.get("places", [event.get("place")])
+        for member in members:
+            is_named = isinstance(ranks, list) and member.rank in ranks
+            if is_named or (name == "begun" and member.state == "present"):
+                is_present = is_named and name != "lost"
+                member.state = "present" if is_present else "lost"
+                member.since_step = step
+                member.times_lost += not is_present
+    return members, saved_step
 
 
 def _read_verdict(run_dir: Path) -> Any:
