@@ -1,5 +1,6 @@
 """`diamondc sweep`: its options, and the printing of its result."""
 
+import contextlib
 import functools
 import math
 import re
@@ -20,7 +21,6 @@ from diamond.runtime.failures import InvalidSchemeError
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.search import Search
 
-SECONDS_BY_UNIT = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 PICTURE = "sweep.png"
 
 
@@ -29,10 +29,12 @@ def _parse_time(
 ) -> float:
     if text is None:
         return math.inf
-    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*", text, re.ASCII)
-    if not match or match[2] not in SECONDS_BY_UNIT or not float(match[1]):
-        raise click.BadParameter(f"`{text}` is no time: write 90s, 30min, 2h or 1.5d")
-    return float(match[1]) * SECONDS_BY_UNIT[match[2]]
+    from diamond.runtime.planning.goals import Goal
+
+    with contextlib.suppress(ValueError):
+        if (seconds := Goal().with_budget(text).seconds) < math.inf:  # Not money.
+            return seconds
+    raise click.BadParameter(f"`{text}` is no time: write 90s, 30min, 2h or 1.5d")
 
 
 def _parse_metric(

@@ -9,7 +9,7 @@ from diamond.compiler.cost.money import RunCost
 from diamond.dsl.vocabulary.units import UNITS
 
 Objective = Literal["time", "money", "memory"]
-_TIME_UNITS = {**UNITS["seconds"], "d": 24 * 3600}
+_TIME_UNITS = {**UNITS["seconds"], "m": 60, "d": 24 * 3600}
 _BUDGET = re.compile(r"\s*(\d[\d_]*(?:\.\d+)?(?:e\d+)?)\s*([A-Za-z]+)\s*", re.ASCII)
 
 
