@@ -5,6 +5,7 @@ The curves are read from the metrics log of each run directory and drawn by
 imported when the command runs.
 """
 
+from importlib import import_module
 from pathlib import Path
 
 import click
@@ -16,6 +17,7 @@ from diamond.runtime.failures import SetupError
 def prepare_chart(path: Path, command: str) -> Path:
     """Like `check_chart_path`, but says how to install matplotlib if it is missing."""
     try:
+        import_module("diamond.runtime.monitoring.plot")
         from diamond.runtime.cli.chart_files import check_chart_path
     except ImportError as error:
         raise SetupError(
