@@ -173,26 +173,21 @@ def check_server_counts(scheme: Scheme) -> Iterator[Finding]:
     """Checks a parameter server's `shards` and `backup` against the axis size."""
     for phase, server in iter_phases(scheme, ParameterServer):
         size = get_axis_size(scheme, phase.axis)
-        problem = f"is too large for the {size} members over `{phase.axis}`"
-        labels = ((("mesh", phase.axis), f"{size} members"),)
-        if server.shards is not None and server.shards > size:
-            yield Finding(
-                "D057",
-                f"`shards = {server.shards}` {problem}",
-                (*phase.path, "shards"),
-                expected=f"at most {size}",
-                help="a member owns at most one shard",
-                labels=labels,
-            )
-        if server.backup >= size:
-            yield Finding(
-                "D057",
-                f"`backup = {server.backup}` {problem}",
-                (*phase.path, "backup"),
-                expected=f"at most {size - 1}",
-                help="at least one member must be on time",
-                labels=labels,
-            )
+        limits = (
+            ("shards", server.shards, size, "a member owns at most one shard"),
+            ("backup", server.backup, size - 1, "at least one member must be on time"),
+        )
+        for argument, count, limit, reason in limits:
+            if count is not None and count > limit:
+                yield Finding(
+                    "D057",
+                    f"`{argument} = {count}` is too large for the {size} members over "
+                    f"`{phase.axis}`",
+                    (*phase.path, argument),
+                    expected=f"at most {limit}",
+                    help=reason,
+                    labels=((("mesh", phase.axis), f"{size} members"),),
+                )
 
 
 def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:

@@ -8,13 +8,13 @@ rules here enforce that gradient averaging and phase changes start from equal re
 from collections.abc import Iterator
 from itertools import product
 
-from diamond.dsl.legality.finding import CLAUSES, RUN_LENGTH_LABEL, Finding
+from diamond.dsl.legality.finding import RUN_LENGTH_LABEL, Finding
 from diamond.dsl.legality.timeline import (
     ClausePhase,
     iter_nested_segments,
     iter_phase_changes,
     iter_phases,
-    list_clause_phases,
+    list_block_phases,
 )
 from diamond.dsl.vocabulary.centralization import Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import Local, StaleSynchronous
@@ -105,8 +105,8 @@ def check_single_stale_axis(scheme: Scheme) -> Iterator[Finding]:
 def check_unreached_phases(scheme: Scheme) -> Iterator[Finding]:
     """Warns about phases that would start after the run has ended."""
     num_steps = scheme.train.steps
-    for replicas, clause in product(scheme.replicas, CLAUSES):
-        for phase in list_clause_phases(replicas, clause):
+    for replicas in scheme.replicas:
+        for phase in list_block_phases(replicas):
             if phase.start >= num_steps:
                 yield Finding(
                     "D065",

@@ -7,7 +7,7 @@ model and trains low-rank adapters (LoRA) instead. The weights are not opened he
 from collections.abc import Iterator
 
 from diamond.dsl.legality.data import find_path_problem
-from diamond.dsl.legality.finding import Finding
+from diamond.dsl.legality.finding import Finding, PathLabel
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.models import Mlp, Transformer
@@ -49,33 +49,25 @@ def check_adapters(scheme: Scheme) -> Iterator[Finding]:
     # `model` is None for a user-defined model, for which the runtime rejects `adapt`.
     if scheme.train.adapt is None or model is None:
         return
+    # The message, the way out and the other setting of each conflict.
+    conflicts: list[tuple[str, str, PathLabel]] = []
+    remove = "remove `adapt` to train all parameters"
     if not isinstance(model, Transformer | Mlp):
-        yield Finding(
-            "D153",
-            f"`adapt` only supports `transformer` and `mlp`, not `{term_name(model)}`",
-            setting_path,
-            help="remove `adapt` to train all parameters",
-            labels=((("model",), "the model"),),
-            is_unbuilt=True,
-        )
+        name = term_name(model)
+        message = f"`adapt` only supports `transformer` and `mlp`, not `{name}`"
+        conflicts.append((message, remove, (("model",), "the model")))
     for axis, _ in iter_strategies(scheme, Expert):
-        yield Finding(
-            "D153",
-            "`adapt` does not support mixtures of experts",
-            setting_path,
-            help="remove `adapt` to train all parameters",
-            labels=((("parallelism", axis.name), "the experts"),),
-            is_unbuilt=True,
-        )
+        message = "`adapt` does not support mixtures of experts"
+        conflicts.append((message, remove, (("parallelism", axis.name), "the experts")))
     for codec, _ in iter_phases(scheme, OneBit):
-        yield Finding(
-            "D153",
+        message = (
             f"`onebit` over `{codec.axis}` needs the momentum of all parameters, but "
-            "`adapt` freezes most of them",
-            setting_path,
-            help="use another codec, such as `sign`",
-            labels=(codec.label,),
-            is_unbuilt=True,
+            "`adapt` freezes most of them"
+        )
+        conflicts.append((message, "use another codec, such as `sign`", codec.label))
+    for message, advice, label in conflicts:
+        yield Finding(
+            "D153", message, setting_path, help=advice, labels=(label,), is_unbuilt=True
         )
     if scheme.train.pretrained is None:
         yield Finding(

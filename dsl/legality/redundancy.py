@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import (
     ClausePhase,
-    TermT,
+    list_block_phases,
     list_clause_phases,
     sort_replicas,
 )
@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Local, Scaffold, Synchronous
 from diamond.dsl.vocabulary.members import needs_server
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
-from diamond.dsl.vocabulary.roles import find_site_axis, get_partition
+from diamond.dsl.vocabulary.roles import TermT, find_site_axis, get_partition
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 from diamond.dsl.vocabulary.traits import SHARED_STATE_CODECS
 
@@ -74,28 +74,24 @@ def check_quorum(scheme: Scheme) -> Iterator[Finding]:
 def check_missed_rounds(scheme: Scheme) -> Iterator[Finding]:
     """Rejects a quorum with algorithms that assume that no member misses a round."""
     for block, _ in _iter_redundant_blocks(scheme, Quorum):
-        path = ("replicas", block.axis, "redundancy")
-        for phase in list_clause_phases(block, "consistency"):
+        label = (("replicas", block.axis, "redundancy"), "the quorum")
+        for phase in list_block_phases(block):
             term = phase.term
             if isinstance(term, Local) and isinstance(term.correction, Scaffold):
-                yield Finding(
-                    "D170",
+                message = (
                     "`scaffold` requires all members to start each round from the same "
-                    "parameters, but a late member does not",
-                    phase.path,
-                    expected="`correction = proximal`, or no `quorum`",
-                    labels=((path, "the quorum"),),
+                    "parameters, but a late member does not"
                 )
-        for phase in list_clause_phases(block, "compression"):
-            if isinstance(phase.term, SHARED_STATE_CODECS):
-                yield Finding(
-                    "D170",
+                expected = "`correction = proximal`, or no `quorum`"
+            elif isinstance(term, SHARED_STATE_CODECS):
+                message = (
                     f"`{phase.name}` updates shared state in every round, "
-                    "but a late member misses rounds",
-                    phase.path,
-                    expected="a codec such as `int8` or `topk`, or no `quorum`",
-                    labels=((path, "the quorum"),),
+                    "but a late member misses rounds"
                 )
+                expected = "a codec such as `int8` or `topk`, or no `quorum`"
+            else:
+                continue
+            yield Finding("D170", message, phase.path, expected, labels=(label,))
 
 
 def check_coded_groups(scheme: Scheme) -> Iterator[Finding]:

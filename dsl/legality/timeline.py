@@ -15,7 +15,6 @@ Axes that the mesh does not declare are skipped. `check_unknown_axes` reports th
 import math
 from collections.abc import Iterator
 from itertools import combinations, pairwise, zip_longest
-from typing import TypeVar
 
 from diamond.dsl.legality.finding import CLAUSES, PathLabel, SchemePath
 from diamond.dsl.records import record
@@ -23,7 +22,7 @@ from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
-from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.roles import TermT, iter_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Replicas, Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import (
@@ -31,8 +30,6 @@ from diamond.dsl.vocabulary.traits import (
     get_exchange_period,
     is_loose,
 )
-
-TermT = TypeVar("TermT")
 
 
 @record
@@ -164,6 +161,11 @@ def list_clause_phases(replicas: Replicas, clause: str) -> list[ClausePhase]:
     ]
 
 
+def list_block_phases(replicas: Replicas) -> list[ClausePhase]:
+    """Returns the phases of all clauses of a block, clause by clause."""
+    return [phase for name in CLAUSES for phase in list_clause_phases(replicas, name)]
+
+
 def iter_phases(
     scheme: Scheme, *classes: type[TermT]
 ) -> Iterator[tuple[ClausePhase, TermT]]:
@@ -179,10 +181,9 @@ def iter_phases(
         [('replicas', 'site', 'compression')]
     """
     for replicas in sort_replicas(scheme):
-        for clause in CLAUSES:
-            for phase in list_clause_phases(replicas, clause):
-                if isinstance(phase.term, classes):
-                    yield phase, phase.term
+        for phase in list_block_phases(replicas):
+            if isinstance(phase.term, classes):
+                yield phase, phase.term
 
 
 def list_segments(replicas: Replicas, *clauses: str) -> list[Segment]:

@@ -68,22 +68,19 @@ def check_joined_tables(scheme: Scheme) -> Iterator[Finding]:
     table = scheme.data
     if not isinstance(table, Table) or table.key is None:
         return
+    conflicts = {}
     if table.partition is not None:
-        yield _report_join_conflict(
-            "partition", "remove it: every party must have every example"
-        )
+        conflicts["partition"] = "remove it: every party must have every example"
     if isinstance(table.held_out, str):
-        yield _report_join_conflict("held_out", "use a fraction, such as 10 %")
-
-
-def _report_join_conflict(argument: str, advice: str) -> Finding:
-    return Finding(
-        "D165",
-        f"`{argument}` cannot be used with tables that are joined by `key`",
-        ("data", argument),
-        help=advice,
-        labels=((("data", "key"), "joined by this column"),),
-    )
+        conflicts["held_out"] = "use a fraction, such as 10 %"
+    for argument, advice in conflicts.items():
+        yield Finding(
+            "D165",
+            f"`{argument}` cannot be used with tables that are joined by `key`",
+            ("data", argument),
+            help=advice,
+            labels=((("data", "key"), "joined by this column"),),
+        )
 
 
 def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:

@@ -124,25 +124,22 @@ def check_ring_attention(scheme: Scheme) -> Iterator[Finding]:
 
 def check_remat(scheme: Scheme) -> Iterator[Finding]:
     """Rejects `remat` policies that conflict with the activations a stage keeps."""
+    remat = scheme.train.remat
+    path, setting = ("train", "remat"), f"`remat = {remat}`"
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
-        if pipeline.schedule == "zero_bubble" and scheme.train.remat != "none":
-            yield report_stage_conflict(
-                axis,
-                ("train", "remat"),
-                f"`remat = {scheme.train.remat}`",
+        if pipeline.schedule == "zero_bubble" and remat != "none":
+            reason = (
                 "with `zero_bubble`, a stage keeps activations until it computes the "
-                "gradient of its weights",
-                "`remat = none`, or `schedule = one_f_one_b`",
+                "gradient of its weights"
             )
-        elif scheme.train.remat == "offload":
-            yield report_stage_conflict(
-                axis,
-                ("train", "remat"),
-                "`remat = offload`",
+            alternative = "`remat = none`, or `schedule = one_f_one_b`"
+            yield report_stage_conflict(axis, path, setting, reason, alternative)
+        elif remat == "offload":
+            reason = (
                 "a stage keeps its inputs in buffers on its device, and recomputes "
-                "blocks during the backward pass",
-                "`remat = block`",
+                "blocks during the backward pass"
             )
+            yield report_stage_conflict(axis, path, setting, reason, "`remat = block`")
 
 
 def report_stage_conflict(
