@@ -1,17 +1,20 @@
-"""Legality rules for conflicts among the arguments of a single term.
+"""Legality rules for the arguments of a single term.
 
 A *term* is a configured algorithm in a scheme, such as `local(every = 8, delay = 2)`.
 The range of each argument is validated separately. These rules cover constraints that
-involve several arguments or the algorithm's semantics.
+involve several arguments or the algorithm's semantics, and deprecated values.
 """
 
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath, suggest_multiple
 from diamond.dsl.legality.timeline import iter_phases
+from diamond.dsl.vocabulary.arguments import Term, list_fields
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
+from diamond.dsl.vocabulary.check_value import check_value, deprecate_value
 from diamond.dsl.vocabulary.compression import Gradiveq, OneBit
 from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.vocabulary.phases import Scheduled
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import STREAMING_ARGUMENTS, find_streaming_argument
@@ -147,3 +150,30 @@ def compute_max_delay(local: Local) -> int:
     """
     interval = local.every // local.fragments
     return interval if local.fragments > 1 else interval - 1
+
+
+def check_deprecated_values(scheme: Scheme) -> Iterator[Finding]:
+    """Warns of values outside their ranges that load because a release took them.
+
+    `dsl/deprecated.py` says which values these are. Those of optax's arguments are
+    reported by `check_call`.
+    """
+    yield from _check_ranges(scheme.model, ("model",))
+    yield from _check_ranges(scheme.distill, ("distill",))
+    for replicas in scheme.replicas:
+        yield from _check_ranges(replicas, ("replicas", replicas.axis))
+
+
+def _check_ranges(term: object, path: SchemePath) -> Iterator[Finding]:
+    if isinstance(term, Scheduled):
+        for index, (phase, _) in enumerate(term.phases):
+            yield from _check_ranges(phase, (*path, str(index)))
+    if not isinstance(term, Term):
+        return
+    for field in list_fields(type(term)):
+        value, place = getattr(term, field.name), (*path, field.name)
+        subject = f"`{field.name}` of `{type(term).__name__.lower()}`"
+        if not isinstance(value, int | float):
+            yield from _check_ranges(value, place)
+        elif error := check_value(value, field, subject):
+            yield Finding.at(place, deprecate_value(error))

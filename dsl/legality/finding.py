@@ -57,6 +57,12 @@ class Finding:
     severity: Literal["error", "warning"] = "error"
     is_unbuilt: bool = False
 
+    @staticmethod
+    def at(path: SchemePath, problem: Diagnostic) -> "Finding":
+        """Places a diagnostic about a single value, which has no location yet."""
+        texts = problem.code, problem.message, path, problem.expected, problem.help
+        return Finding(*texts, severity=problem.severity)
+
     @property
     def title(self) -> str:
         """The message as users read it."""
@@ -126,20 +132,14 @@ def raise_errors(findings: Iterable[Finding], prefix: str = "") -> None:
         Traceback (most recent call last):
         ValueError: D055: no; use another codec
     """
-    lines = [
-        _format_error(finding) for finding in findings if finding.severity == "error"
-    ]
+    lines = []
+    for finding in findings:
+        if finding.severity == "error":
+            expected = finding.expected and f"expected {finding.expected}"
+            parts = f"{finding.code}: {finding.title}", expected, finding.help
+            lines.append("; ".join(filter(None, parts)))
     if lines:
         raise ValueError(prefix + "\n".join(lines))
-
-
-def _format_error(finding: Finding) -> str:
-    line = f"{finding.code}: {finding.title}"
-    if finding.expected:
-        line += f"; expected {finding.expected}"
-    if finding.help:
-        line += f"; {finding.help}"
-    return line
 
 
 def label_size(axis: Axis, unit: str = "devices") -> PathLabel:

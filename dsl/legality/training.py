@@ -37,15 +37,7 @@ from diamond.dsl.vocabulary.training import Call
 def check_optimizer_call(scheme: Scheme) -> Iterator[Finding]:
     """Checks the optimizer's name and arguments against optax's signatures."""
     for subpath, error in check_call(scheme.train.optimizer):
-        path = ("train", "optimizer", *subpath)
-        yield Finding(
-            error.code,
-            error.message,
-            path,
-            error.expected,
-            error.help,
-            severity=error.severity,
-        )
+        yield Finding.at(("train", "optimizer", *subpath), error)
 
 
 # Maps each schedule argument that marks the end of a stage to the number of steps that
