@@ -16,12 +16,11 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.override_paths import (
-    NamePath,
     collect_constants,
     resolve_constant,
     suggest_path,
 )
-from diamond.dsl.overrides import set_path
+from diamond.dsl.overrides import set_path, split_path
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary import units
@@ -87,7 +86,7 @@ class _DomainReader:
 
     def read_domain(self, setting: tree.Setting) -> Domain:
         name = setting.name
-        path = _split_path(name)
+        path = split_path(name.text, name.span.start)
         if len(path) == 1:
             raise self.explain_undotted(name)
         if reason := FIXED_BLOCKS.get(path[0].text):
@@ -151,8 +150,9 @@ class _DomainReader:
         self.warn_of_lost_schedule(name, values)
 
     def try_value(self, name: tree.Name, value: tree.Value) -> list[Diagnostic]:
+        path = split_path(name.text, name.span.start)
         try:
-            found = read_unchecked(set_path(self.file, _split_path(name), value))[1]
+            found = read_unchecked(set_path(self.file, path, value))[1]
         except SchemeError as error:
             return list(error.diagnostics)
         # A constant whose only use has been replaced is no fault of the file.
@@ -210,14 +210,6 @@ def _make_error(
     message: str, span: Span, *, expected: str | None = None, help: str | None = None
 ) -> SchemeError:
     return SchemeError((Diagnostic("D190", message, span, expected, help),))
-
-
-def _split_path(name: tree.Name) -> NamePath:
-    names, start = [], name.span.start
-    for word in name.text.split("."):
-        names.append(tree.Name(word, Span(start, start + len(word))))
-        start += len(word) + 1
-    return tuple(names)
 
 
 def _measure_unit(unit: str | None) -> object:

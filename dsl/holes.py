@@ -11,12 +11,10 @@ Throughout, `values` maps the `path` of a hole to the text of a value. For a str
 the text `replicas` stands for a plain `replicas over AXIS { }`.
 """
 
-import dataclasses
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any
 
 from diamond.dsl.check.checker import read_unchecked
 from diamond.dsl.check.context import Context
@@ -35,7 +33,7 @@ from diamond.dsl.overrides import replace_strategy_by_replicas
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.syntax.parser import parse, parse_value
-from diamond.dsl.syntax.spans import replace_spans
+from diamond.dsl.syntax.spans import map_nodes, replace_spans
 from diamond.dsl.vocabulary.vary import Range, shorten_path
 
 
@@ -146,7 +144,8 @@ def load_filled(
             file = replace_strategy_by_replicas(file, hole.span)
         else:
             nodes[hole.span] = _parse_at(text, hole.span)
-    return check_parsed(parsed._replace(file=_substitute(file, nodes)))
+    file = map_nodes(file, tree.Auto, lambda auto: nodes.get(auto.span, auto))
+    return check_parsed(parsed._replace(file=file))
 
 
 def list_overrides(
@@ -235,21 +234,16 @@ def _parse_at(text: str, span: Span) -> tree.Value:
     return replace_spans(parse_value(text), span)
 
 
-def _substitute(node: Any, values: Mapping[Span, tree.Value]) -> Any:
-    """Returns a tree in which each `auto` at one of the spans has become its value."""
-    if isinstance(node, tree.Auto):
-        return values.get(node.span, node)
-    if isinstance(node, tuple):
-        return tuple(_substitute(item, values) for item in node)
-    if isinstance(node, tree.Name | Span) or not dataclasses.is_dataclass(node):
-        return node
-    cls: Any = type(node)
-    return cls(*(_substitute(child, values) for child in vars(node).values()))
-
-
 def _write_replicas(text: str, hole: Hole, newline: str) -> str:
     """Removes `auto over AXIS`, and adds `replicas over AXIS { }` after its block."""
-    block, statement = next(_iter_open_strategies(text, hole))
+    file, _ = parse(Source("", text))
+    assert file is not None
+    block, statement = next(
+        (block, node)
+        for block in file.blocks
+        for node in block.select(tree.StrategySetting)
+        if isinstance(node.strategy, tree.Auto) and node.axis.text == hole.axis
+    )
     replicas = f"replicas over {hole.axis} {{ }}"
     before, after = text[: block.span.start], text[block.span.stop :]
     head = text[block.span.start : statement.span.start]
@@ -270,17 +264,3 @@ def _write_replicas(text: str, hole: Hole, newline: str) -> str:
     assert comment is not None
     rest = after[comment.end() :]
     return before + head + tail + comment[0] + newline + replicas + rest
-
-
-def _iter_open_strategies(
-    text: str, hole: Hole
-) -> Iterator[tuple[tree.Block, tree.StrategySetting]]:
-    """Yields the statements `auto over AXIS` for a hole's axis, with their blocks."""
-    file, _ = parse(Source("", text))
-    for block in file.blocks if file else ():
-        for statement in block.select(tree.StrategySetting):
-            if (
-                isinstance(statement.strategy, tree.Auto)
-                and statement.axis.text == hole.axis
-            ):
-                yield block, statement

@@ -78,12 +78,17 @@ def apply_override(file: tree.File, text: str, start: int) -> tree.File:
             "an override such as `train.steps=100` or "
             "`replicas.site.consistency.every=10`",
         )
-    path = tuple(
-        tree.Name(match[0], Span(start + match.start(), start + match.end()))
-        for match in re.finditer(r"\w+", path_text)
-    )
+    path = split_path(path_text, start)
     values = _parse_values(file, path, value_text, start + len(path_text) + 1)
     return set_path(file, path, *values)
+
+
+def split_path(text: str, start: int) -> NamePath:
+    """Returns the names of a dotted path whose text begins at the offset `start`."""
+    return tuple(
+        tree.Name(match[0], Span(start + match.start(), start + match.end()))
+        for match in re.finditer(r"\w+", text)
+    )
 
 
 def set_path(file: tree.File, path: NamePath, *values: tree.Value) -> tree.File:

@@ -11,30 +11,33 @@ from typing import TypeVar, cast
 from diamond.dsl.diagnostics.source import Span
 
 T = TypeVar("T")
+Part = TypeVar("Part")
 
 
 def replace_spans(node: T, span: Span) -> T:
     """Returns a copy of `node` with every nested span replaced by `span`."""
-    return _map_spans(node, lambda _: span)
+    return map_nodes(node, Span, lambda _: span)
 
 
 def shift_spans(node: T, offset: int) -> T:
     """Adds `offset` to every span in a node or diagnostic, clamping at zero."""
-    return _map_spans(
-        node, lambda span: Span(max(0, span.start + offset), max(0, span.stop + offset))
-    )
+
+    def shift(span: Span) -> Span:
+        return Span(max(0, span.start + offset), max(0, span.stop + offset))
+
+    return map_nodes(node, Span, shift)
 
 
-def _map_spans(node: T, function: Callable[[Span], Span]) -> T:
-    """Applies `function` to each span in nested tuples and dataclasses."""
-    if isinstance(node, Span):
+def map_nodes(node: T, cls: type[Part], function: Callable[[Part], object]) -> T:
+    """Applies `function` to each instance of `cls` in nested tuples and records."""
+    if isinstance(node, cls):
         return cast(T, function(node))
     if isinstance(node, tuple):
-        return cast(T, tuple(_map_spans(child, function) for child in node))
-    if not dataclasses.is_dataclass(node) or isinstance(node, type):
+        return cast(T, tuple(map_nodes(child, cls, function) for child in node))
+    if isinstance(node, Span | type) or not dataclasses.is_dataclass(node):
         return node
     children = {
-        field.name: _map_spans(getattr(node, field.name), function)
+        field.name: map_nodes(getattr(node, field.name), cls, function)
         for field in dataclasses.fields(node)
     }
     return dataclasses.replace(node, **children)
