@@ -16,7 +16,6 @@ from diamond.dsl.legality.finding import (
     format_names,
 )
 from diamond.dsl.legality.timeline import (
-    ClausePhase,
     iter_phases,
     iter_zero_codecs,
 )
@@ -153,22 +152,17 @@ def check_tensors(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
     layers = tuple(dict.fromkeys(map(get_layer_name, paths)))
     advice = f"; its layers are {format_names(layers, MAX_LAYERS_SHOWN)}"
     yield from _check_fragments_fit(scheme, len(layers), advice)
-    for phase, _ in iter_phases(scheme, Compression):
-        yield from _check_exclusions(phase, paths)
-    for _axis, phase in iter_zero_codecs(scheme):
-        yield from _check_exclusions(phase, paths)
-
-
-def _check_exclusions(phase: ClausePhase, paths: Sequence[str]) -> Iterator[Finding]:
-    """Requires each `exclude` pattern of a codec to match a tensor."""
-    for index, pattern in enumerate(getattr(phase.term, "exclude", ())):
-        if not any(fnmatchcase(path, pattern) for path in paths):
-            yield Finding(
-                "D088",
-                f"`exclude` of `{phase.name}` over `{phase.axis}`: "
-                f'"{pattern}" matches no tensor of the model',
-                (*phase.path, "exclude", str(index)),
-                expected="a glob that matches tensor names, such as `*/bias` or "
-                "`head/*`",
-                help=f"names are {format_names(paths, similar_to=pattern)}",
-            )
+    codecs = [phase for phase, _ in iter_phases(scheme, Compression)]
+    codecs += [phase for _, phase in iter_zero_codecs(scheme)]
+    for phase in codecs:
+        for index, pattern in enumerate(getattr(phase.term, "exclude", ())):
+            if not any(fnmatchcase(path, pattern) for path in paths):
+                yield Finding(
+                    "D088",
+                    f"`exclude` of `{phase.name}` over `{phase.axis}`: "
+                    f'"{pattern}" matches no tensor of the model',
+                    (*phase.path, "exclude", str(index)),
+                    expected="a glob that matches tensor names, such as `*/bias` or "
+                    "`head/*`",
+                    help=f"names are {format_names(paths, similar_to=pattern)}",
+                )

@@ -7,6 +7,7 @@ tokens to heads and back (`method = all_to_all`).
 
 import math
 from collections.abc import Iterator
+from itertools import product
 
 from diamond.dsl.legality.finding import (
     Finding,
@@ -79,24 +80,17 @@ def check_head_count(scheme: Scheme) -> Iterator[Finding]:
     model = scheme.model
     if not isinstance(model, Transformer):
         return
-    yield from _check_heads_split(scheme, "heads", model.heads, noun="heads")
+    kinds = [("heads", model.heads, "heads")]
     if model.kv_heads is not None and model.kv_heads != model.heads:
-        yield from _check_heads_split(
-            scheme, "kv_heads", model.kv_heads, noun="key/value heads"
-        )
-
-
-def _check_heads_split(
-    scheme: Scheme, argument: str, num_heads: int, noun: str
-) -> Iterator[Finding]:
-    """Checks one kind of heads, whose number the model's `argument` sets."""
+        kinds.append(("kv_heads", model.kv_heads, "key/value heads"))
     # A tensor axis shards the heads first, and the all-to-all splits the rest.
     tensor_axes = [axis for axis, _ in iter_active_strategies(scheme, Tensor)]
     tensor_size = math.prod(axis.size for axis in tensor_axes)
-    if num_heads % tensor_size:  # Reported by `check_tensor_divisibility`.
-        return
     per_device = f" per device of `{tensor_axes[0].name}`" if tensor_axes else ""
-    for axis, sequence in iter_active_strategies(scheme, Sequence):
+    splits = iter_active_strategies(scheme, Sequence)
+    for (argument, num_heads, noun), (axis, sequence) in product(kinds, splits):
+        if num_heads % tensor_size:  # Reported by `check_tensor_divisibility`.
+            continue
         divisor = axis.size * tensor_size
         if sequence.method == "all_to_all" and num_heads % divisor:
             yield Finding(
