@@ -34,7 +34,7 @@ def map_nodes(node: T, cls: type[Part], function: Callable[[Part], object]) -> T
         return cast(T, function(node))
     if isinstance(node, tuple):
         return cast(T, tuple(map_nodes(child, cls, function) for child in node))
-    if isinstance(node, Span | type) or not dataclasses.is_dataclass(node):
+    if not dataclasses.is_dataclass(node) or isinstance(node, type):
         return node
     children = {
         field.name: map_nodes(getattr(node, field.name), cls, function)
