@@ -125,6 +125,7 @@ def _check_coded(plan: Plan) -> None:
                 ("replicas", axis.name, "redundancy"),
                 help="use a model without batch normalization and a loss that is a "
                 "plain mean over examples, or remove `redundancy`",
+                is_unbuilt=True,
             )
             raise_findings([finding])
 
