@@ -12,7 +12,7 @@ import re
 import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import psutil
@@ -51,6 +51,25 @@ CONTAINERS = {
 READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError)
 
 Bytes = NDArray[np.uint8]
+Tokens = NDArray[np.unsignedinteger]
+
+
+class EncodedCorpus(NamedTuple):
+    """Documents as bytes or as a tokenizer's tokens, concatenated.
+
+    Attributes:
+        tokens: 1-D array of bytes, or of IDs: uint16 if they fit and otherwise uint32.
+        vocab_size: Vocabulary size, including added tokens.
+        separator: ID of the token that follows each document, or None.
+        tokenizer_json: Contents of any `tokenizer.json`, to be saved for inference.
+        first_split: Index of the first document with a separator amid its text.
+    """
+
+    tokens: Tokens
+    vocab_size: int
+    separator: int | None = None
+    tokenizer_json: str | None = None
+    first_split: int | None = None
 
 
 def read_documents(

@@ -12,17 +12,14 @@ import hashlib
 import os
 import sysconfig
 import zlib
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import format_1
-from diamond.runtime.data.corpus import Bytes, read_documents
+from diamond.runtime.data.corpus import Bytes, EncodedCorpus, Tokens, read_documents
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     CONTENTS_KEY,
@@ -46,8 +43,6 @@ MIN_CHUNKS = 64
 # Number of evaluation windows, enough to estimate the loss to about 1%.
 MAX_HELD_OUT_WINDOWS = 512
 SKIPPED_DIRS = ("site-packages", "dist-packages", "test", "tests")
-
-Tokens = NDArray[np.unsignedinteger]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -142,19 +137,31 @@ def open_text(
             make_digest_key(path, root): f"{zlib.crc32(text.data):08x}"
             for path, text in zip(paths, texts, strict=True)
         }
-    corpus = _encode(texts, config, root, log)
+    # Hash the concatenated text, so that renaming or re-splitting files does not by
+    # itself prevent a resume.
+    digest = hashlib.sha256()
+    for text in texts:
+        digest.update(text.data)
+    if config.tokenizer is None:
+        corpus = EncodedCorpus(np.concatenate(texts), BYTE_VOCAB_SIZE)
+        unit, saved = "bytes", {}
+    else:
+        # Imported lazily, because `tokenizers` is an optional dependency.
+        from diamond.runtime.data.tokens import encode_documents
+
+        corpus = encode_documents(texts, config.tokenizer, config.separator, root, log)
+        digest.update(corpus.tokens.data)
+        unit = "tokens"
+        saved = {"tokenizer": corpus.tokenizer_json, "separator": corpus.separator}
     if corpus.first_split is not None and not config.split_files:
         name = paths[corpus.first_split] if paths else "the default corpus"
         if not _may_cut_attention(f"`{config.separator}` occurs inside {name}", log):
             corpus = corpus._replace(separator=None)
-    unit = "bytes" if config.tokenizer is None else "tokens"
     train_text, held_out_text = _split_text(
         corpus.tokens, context, config.held_out, unit
     )
     fingerprint = Fingerprint(
-        {CONTENTS_KEY: corpus.digest},
-        checksums,
-        preprocessing={**corpus.preprocessing, **marker},
+        {CONTENTS_KEY: digest.hexdigest()}, checksums, preprocessing={**saved, **marker}
     )
     return TextDataset(
         train_text,
@@ -180,36 +187,6 @@ def _may_cut_attention(fact: str, log: LogFn) -> bool:
         "unrelated documents"
     )
     return False
-
-
-class _Corpus(NamedTuple):
-    tokens: Tokens
-    vocab_size: int
-    separator: int | None
-    digest: str
-    preprocessing: dict[str, str | int | None]
-    first_split: int | None = None
-
-
-def _encode(texts: Sequence[Bytes], config: Text, root: Path, log: LogFn) -> _Corpus:
-    """Concatenates texts, as bytes or as the tokens of `config.tokenizer`."""
-    # Hash the concatenated text, so that renaming or re-splitting files does not by
-    # itself prevent a resume.
-    digest = hashlib.sha256()
-    for text in texts:
-        digest.update(text.data)
-    if config.tokenizer is None:
-        joined = np.concatenate(texts)
-        return _Corpus(joined, BYTE_VOCAB_SIZE, None, digest.hexdigest(), {})
-    # Imported lazily, because `tokenizers` is an optional dependency.
-    from diamond.runtime.data.tokens import encode_documents
-
-    tokens, vocab_size, separator, tokenizer_json, split = encode_documents(
-        texts, config.tokenizer, config.separator, root, log
-    )
-    digest.update(tokens.data)
-    saved: dict[str, Any] = {"tokenizer": tokenizer_json, "separator": separator}
-    return _Corpus(tokens, vocab_size, separator, digest.hexdigest(), saved, split)
 
 
 def _split_text(

@@ -11,13 +11,12 @@ import io
 import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
 from diamond.dsl.diagnostics.wording import did_you_mean
+from diamond.runtime.data.corpus import Bytes, EncodedCorpus, Tokens
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import (
     CACHE_DIR,
@@ -31,27 +30,6 @@ from diamond.runtime.storage import files
 PART_BYTES = 32 * 2**20  # bytes of text per cache file
 PIECE_BYTES = 2**16  # bytes per string that the tokenizer is given
 MAX_BLANK_TOKENS = 64  # Longer pieces count as text without being decoded.
-
-Bytes = NDArray[np.uint8]
-TokenIds = NDArray[np.unsignedinteger]
-
-
-class EncodedCorpus(NamedTuple):
-    """Tokenized documents, concatenated.
-
-    Attributes:
-        tokens: 1-D array of token IDs, uint16 if they fit and otherwise uint32.
-        vocab_size: Vocabulary size, including added tokens.
-        separator: ID of the token that follows each document, or None.
-        tokenizer_json: Contents of `tokenizer.json`, to be saved for inference.
-        first_split: Index of the first document with a separator amid its text.
-    """
-
-    tokens: TokenIds
-    vocab_size: int
-    separator: int | None
-    tokenizer_json: str
-    first_split: int | None
 
 
 def encode_documents(
@@ -97,7 +75,7 @@ def encode_documents(
     vocab_size = tokenizer.get_vocab_size(with_added_tokens=True)
     dtype = np.uint16 if vocab_size <= 2**16 else np.uint32
     cache_dir = root / CACHE_DIR
-    parts: list[TokenIds] = []
+    parts: list[Tokens] = []
     first_split = None
     hint = "it is needed to cache tokenized text"
     is_locked = False
@@ -129,7 +107,7 @@ def encode_documents(
 
 
 def _is_split(
-    parts: Sequence[TokenIds], separator: int | None, tokenizer: Tokenizer
+    parts: Sequence[Tokens], separator: int | None, tokenizer: Tokenizer
 ) -> bool:
     """Returns whether a document has text on both sides of a separator."""
     if separator is None or not any(separator in part for part in parts):
@@ -148,19 +126,19 @@ def _is_split(
 
 def _encode_cached(
     tokenizer: Tokenizer, text: bytes, dtype: type, path: Path, log: LogFn
-) -> TokenIds:
+) -> Tokens:
     """Loads tokens from `path`, or encodes `text` and stores them there."""
     with contextlib.suppress(OSError, ValueError, EOFError):  # missing or corrupt
         # The size limit allows one 4-byte token per byte of text, plus the header.
         data = files.read_regular(path.parent, path.name, 4 * PART_BYTES + 2**10)
-        cached_tokens: TokenIds = np.load(io.BytesIO(data))
+        cached_tokens: Tokens = np.load(io.BytesIO(data))
         return cached_tokens
     if len(text) >= PIECE_BYTES:  # avoids one log line per small file
         log(f"encoding {len(text) / 1e6:.1f} MB of text (first run only)")
     pieces = list(_split_at_lines(text))
     encodings = tokenizer.encode_batch(pieces, add_special_tokens=False)
     ids = [token for encoding in encodings for token in encoding.ids]
-    tokens: TokenIds = np.array(ids, dtype)
+    tokens: Tokens = np.array(ids, dtype)
     data_file = io.BytesIO()
     np.save(data_file, tokens)  # Given a real file, NumPy would drop a write's errno.
     # `write_atomic` would list the cache once for each of thousands of documents.
