@@ -9,7 +9,6 @@ data source, write a reader in this package and add a case to `open_data`.
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table, Text
@@ -24,20 +23,8 @@ from diamond.runtime.data.digits import open_digits
 from diamond.runtime.data.text import open_text
 from diamond.runtime.failures import DataError
 
-if TYPE_CHECKING:
-    from diamond.runtime.data.table.open import ScannedTable
-
 # Sequence length of text batches if the model is not the built-in transformer.
 DEFAULT_CONTEXT = 128
-
-
-def scan_data(
-    config: Table, root: Path, loss: Loss, log: LogFn, model: Model | None = None
-) -> "ScannedTable":
-    """Imports `scan_table` and calls it to compute a table's column statistics."""
-    with explain_missing_library("table", "pyarrow"):
-        from diamond.runtime.data.table.open import scan_table
-    return scan_table(config, root, loss, log, model)
 
 
 @contextlib.contextmanager
@@ -89,7 +76,9 @@ def open_data(
         case Arrays():
             return open_arrays(config, root, seed, loss, log)
         case Table():
-            return scan_data(config, root, loss, log, model).open(seed, log)
+            with explain_missing_library("table", "pyarrow"):
+                from diamond.runtime.data.table.open import scan_table
+            return scan_table(config, root, loss, log, model).open(seed, log)
         case Text():
             context = DEFAULT_CONTEXT
             if isinstance(model, Transformer):

@@ -41,7 +41,7 @@ from diamond.runtime.data.dataset import (
     no_log,
 )
 from diamond.runtime.data.limits import DataLimits, make_limits
-from diamond.runtime.data.open import explain_missing_library, open_data, scan_data
+from diamond.runtime.data.open import explain_missing_library, open_data
 from diamond.runtime.data.partition import partition_dataset
 from diamond.runtime.data.site_summaries import (
     coalesce,
@@ -161,12 +161,12 @@ def _scan_table(
     scheme: Scheme, config: Table, root: Path, log: LogFn, limits: DataLimits | None
 ) -> "ScannedTable":
     """Scans a table, and checks that its statistics may leave."""
-    loss = scheme.train.loss
-    if limits is None:
-        return scan_data(config, root, loss, log, scheme.model)
     with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.data.table.limits import scan_within_limits
-    return scan_within_limits(config, root, loss, log, limits)
+        from diamond.runtime.data.table.open import scan_table
+    if limits is None:
+        return scan_table(config, root, scheme.train.loss, log, scheme.model)
+    return scan_within_limits(config, log, limits)
 
 
 def _open_other(

@@ -1,14 +1,12 @@
 """Enforces a policy on a table, before its statistics and names leave the site."""
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.losses import Loss
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally, find_usual_values
 from diamond.runtime.data.sampling import Integers
@@ -20,17 +18,16 @@ from diamond.runtime.data.table.stats import make_held_out_mask, read_weights
 from diamond.runtime.failures import DataError
 
 
-def scan_within_limits(
-    config: Table, root: Path, loss: Loss, log: LogFn, limits: DataLimits
-) -> ScannedTable:
+def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> ScannedTable:
     """Like `scan_table`, but refuses files, columns and rows that a policy protects.
 
     Raises:
         DataError: If it does, or as `scan_table` does.
     """
+    scheme, root = limits.scheme, limits.root
     patterns = [each for each in (config.files, config.held_out) if type(each) is str]
     limits.check_files(p for each in patterns for p in find_table_files(root, each))
-    table = scan_table(config, root, loss, log, limits.scheme.model)
+    table = scan_table(config, root, scheme.train.loss, log, scheme.model)
     used, names = table.layout.names, list(list_columns(table.blocks))
     path = table.blocks[0].file.path
     limits.check_columns(path, [*used, *list_roles(config).values()], names)
