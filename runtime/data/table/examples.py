@@ -170,12 +170,10 @@ class ExampleReader:
             path: BlockChecksums(path, num_blocks)
             for path, num_blocks in blocks_per_file.items()
         }
-        paths = {make_digest_key(path, root): path for path in blocks_per_file}
-        digests = {key: hash_file_ends(path) for key, path in paths.items()}
         is_format_1 = blocks[0].file.is_format_1
         self.fingerprint = Fingerprint(
-            digests,
-            files={key: self._checksums[path] for key, path in paths.items()},
+            hash_file_ends(blocks, root),
+            files={make_digest_key(p, root): x for p, x in self._checksums.items()},
             # Saved with the run for inference, so these keys must not change.
             preprocessing={
                 "layout": layout,

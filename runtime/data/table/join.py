@@ -35,12 +35,7 @@ from diamond.runtime.data.dataset import (
     merge_dicts,
     no_log,
 )
-from diamond.runtime.data.paths import (
-    CACHE_DIR,
-    make_cache_dir,
-    make_cache_key,
-    make_digest_key,
-)
+from diamond.runtime.data.paths import CACHE_DIR, make_cache_dir, make_cache_key
 from diamond.runtime.data.table.columns import (
     classify_type,
     list_columns,
@@ -61,7 +56,6 @@ from diamond.runtime.data.table.source import (
     TableFile,
     describe_row,
     hash_file_ends,
-    list_paths,
 )
 from diamond.runtime.data.table.stats import scan_rows
 from diamond.runtime.failures import DataError, format_reason
@@ -225,8 +219,7 @@ def join_tables(
         )
         # All parties would log the same class names.
         data = table.open_in_memory(seed, log if party == parties.local[0] else no_log)
-        paths = list_paths(files[party].blocks)
-        file_digests = {make_digest_key(p, root): hash_file_ends(p) for p in paths}
+        file_digests = hash_file_ends(files[party].blocks, root)
         # Means and categories reveal data, so they must not leave this process.
         is_private = stats.means or stats.categories
         may_share = len(parties.local) == parties.num_parties or not is_private

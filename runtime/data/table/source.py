@@ -28,6 +28,7 @@ from diamond.runtime.data.paths import (
     find_files,
     make_cache_dir,
     make_cache_key,
+    make_digest_key,
     stat_file,
 )
 from diamond.runtime.data.sampling import Integers
@@ -337,19 +338,22 @@ def load_or_compute(
     return json.loads(content)
 
 
-def hash_file_ends(path: Path) -> str:
-    """Returns the SHA-256 of a file's size and its first and last bytes.
+def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:
+    """Returns the SHA-256 of each file's size and its first and last bytes.
 
     This identifies a large file cheaply. Changes in the middle are detected later, by
     the checksums of the blocks.
     """
-    with path.open("rb") as file:
-        num_bytes = os.fstat(file.fileno()).st_size
-        digest = hashlib.sha256(f"{num_bytes}\0".encode())
-        digest.update(file.read(HASHED_BYTES))
-        file.seek(max(0, num_bytes - HASHED_BYTES))
-        digest.update(file.read(HASHED_BYTES))
-    return digest.hexdigest()
+    digests = {}
+    for path in list_paths(blocks):
+        with path.open("rb") as file:
+            num_bytes = os.fstat(file.fileno()).st_size
+            digest = hashlib.sha256(f"{num_bytes}\0".encode())
+            digest.update(file.read(HASHED_BYTES))
+            file.seek(max(0, num_bytes - HASHED_BYTES))
+            digest.update(file.read(HASHED_BYTES))
+        digests[make_digest_key(path, root)] = digest.hexdigest()
+    return digests
 
 
 def _parse_value(text: str) -> pa.Scalar:
