@@ -17,10 +17,10 @@ from diamond.compiler.program.batches import cast_exactly
 from diamond.runtime.data.blocks import Array, BlockRows
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
-    NO_TRAINING_ROWS,
     Batch,
     Dataset,
     Fingerprint,
+    check_batch_size,
     make_batch_shapes,
 )
 from diamond.runtime.data.sampling import (
@@ -67,14 +67,8 @@ class ArrayDataset(OldDatasetNames):
     )
 
     def __post_init__(self) -> None:
-        if self.batch_size == 1 and not len(self.train_rows):
-            raise DataError(NO_TRAINING_ROWS)
-        if self.batch_size > len(self.train_rows):
-            raise DataError(
-                f"`batch = {self.batch_size}` exceeds the {self.num_examples:,} "
-                f"training examples ({len(self.held_out_rows):,} are held out): "
-                "reduce the batch size"
-            )
+        note = f" ({len(self.held_out_rows):,} are held out)"
+        check_batch_size(self.batch_size, self.num_examples, note)
 
     @property
     def num_examples(self) -> int:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.sampling import Integers
+from diamond.runtime.failures import DataError
 
 T = TypeVar("T")
 # Arrays by name, each with the examples along dim 0.
@@ -30,7 +31,6 @@ GatherResults = Callable[[Callable[[], Any]], list[Any]]
 ALL_ROWS = slice(None)
 MAX_LISTED_CLASSES = 20
 NO_TARGET = "the table has no `target`: add `target = COLUMN`"
-NO_TRAINING_ROWS = "no row is left to train on: add rows, or lower `held_out`"
 # Batch key of the optional per-example weights, whose mean over the training set is 1.
 EXAMPLE_WEIGHT = "w"
 # Checkpoint key of the digest of all data, and key prefix of per-file digests.
@@ -67,6 +67,17 @@ def format_classes(names: Sequence[object]) -> str:
         'class 0 is `cat`, 1 is `dog`'
     """
     return "class " + format_numbering(names, "is", MAX_LISTED_CLASSES)
+
+
+def check_batch_size(batch_size: int, num_examples: int, note: str = "") -> None:
+    """Raises `DataError` if the training examples cannot fill a batch."""
+    if batch_size == 1 and not num_examples:
+        raise DataError("no row is left to train on: add rows, or lower `held_out`")
+    if batch_size > num_examples:
+        raise DataError(
+            f"`batch = {batch_size}` exceeds the {num_examples:,} training "
+            f"examples{note}: reduce the batch size"
+        )
 
 
 def concat_batches(batches: Sequence[Batch]) -> Batch:

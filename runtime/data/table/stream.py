@@ -21,8 +21,8 @@ import numpy as np
 
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
-    NO_TRAINING_ROWS,
     Batch,
+    check_batch_size,
     concat_batches,
     make_batch_shapes,
     select_rows,
@@ -34,7 +34,6 @@ from diamond.runtime.data.table.inputs import InputEncoder
 from diamond.runtime.data.table.layout import count_row_bytes
 from diamond.runtime.data.table.order import BlockOrder
 from diamond.runtime.data.table.source import count_rows, map_in_threads
-from diamond.runtime.failures import DataError
 
 # Approximate cap on evaluation examples, enough to measure an accuracy to about 0.2%.
 MAX_HELD_OUT = 100_000
@@ -75,13 +74,7 @@ class StreamedTable:
         held_out_counts = np.array(reader.split.counts)
         self.train_counts = train_counts = count_rows(reader.blocks) - held_out_counts
         self.num_examples = int(train_counts.sum())
-        if batch_size == 1 and not self.num_examples:
-            raise DataError(NO_TRAINING_ROWS)
-        if batch_size > self.num_examples:
-            raise DataError(
-                f"`batch = {batch_size}` exceeds the {self.num_examples:,} training "
-                "examples: reduce the batch size"
-            )
+        check_batch_size(batch_size, self.num_examples)
         self._held_out_blocks = _choose_held_out_blocks(held_out_counts)
         num_held_out = int(held_out_counts[self._held_out_blocks].sum())
         self._held_out_rows = thin_held_out(num_held_out, reader.encoder)
