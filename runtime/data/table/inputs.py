@@ -125,20 +125,15 @@ class InputEncoder(NamedTuple):
         is_finite = np.isfinite(numbers)
         if is_finite.all():
             return
-        if np.isinf(numbers).any():
-            row, feature_index = np.argwhere(np.isinf(numbers))[0]
+        is_refused = np.isinf(numbers)
+        problem = f"contains a value that is not finite in fp{8 * numbers.itemsize}"
+        if self.config.missing == "refuse" and not is_refused.any():
+            is_refused = ~is_finite
+            problem = "has a missing value: set `missing = mean`, or exclude the column"
+        if is_refused.any():
+            row, feature_index = np.argwhere(is_refused)[0]
             name = self.layout.find_column(feature_index)
-            raise DataError(
-                f"{block.locate(row)}: column `{name}` contains a value that is not "
-                f"finite in fp{8 * numbers.itemsize}"
-            )
-        if self.config.missing == "refuse":
-            row, feature_index = np.argwhere(~is_finite)[0]
-            name = self.layout.find_column(feature_index)
-            raise DataError(
-                f"{block.locate(row)}: column `{name}` has a missing value: set "
-                "`missing = mean`, or exclude the column"
-            )
+            raise DataError(f"{block.locate(row)}: column `{name}` {problem}")
         means = np.array(self.stats.means, numbers.dtype)
         np.copyto(numbers, means, where=~is_finite)
 

@@ -259,11 +259,8 @@ def _decide(
     forms, decided = {}, _list_decided(evidence.values())
     for name, found in evidence.items():
         kind, use = kinds[name], uses[name]
-        if setting := getattr(config, SETTINGS[kind]):
-            _choose_form(name, kind, use, found, set(), setting)
-            forms[name] = setting
-            continue
-        if form := _choose_form(name, kind, use, found, decided & {*FORMS[kind]}):
+        setting, likely = getattr(config, SETTINGS[kind]), decided & {*FORMS[kind]}
+        if form := _choose_form(name, kind, use, found, likely, setting):
             forms[name] = form
     return Reading(_list_dialects(blocks), kinds, forms)
 

@@ -201,7 +201,7 @@ def scan_rows(
 
 
 def check_stats(
-    stats: TableStats, config: Table, layout: ColumnLayout, limit: int = MAX_CATEGORIES
+    stats: TableStats, config: Table, layout: ColumnLayout, limit: int
 ) -> None:
     """Validates the statistics of a full table, after all merging.
 
