@@ -144,12 +144,10 @@ def dataset(
         numbers = shuffled.find_rows(step, part)
         return _check_batch(lambda: rows.read(numbers), shapes, step, len(numbers))
 
-    if other is not None:
-        held_out_batch = _read_held_out(other, template, forms, narrowed)
-    elif len(held_out_rows):
+    if len(held_out_rows):
         held_out_batch = _check_held_out(rows.read(held_out_rows), narrowed)
     else:
-        held_out_batch = select_rows(narrowed, slice(0))
+        held_out_batch = _read_held_out(other, template, forms, narrowed)
     flat = FunctionDataset(
         read_batch,
         held_out_batch,
@@ -186,12 +184,9 @@ def _open_function(
             _check_batch(lambda: convert(batch), shapes, step, num_rows), rows
         )
 
-    held_out_batch = select_rows(narrowed, slice(0))
-    if held_out is not None:
-        held_out_batch = _read_held_out(held_out, template, forms, narrowed)
     flat = FunctionDataset(
         read_batch,
-        held_out_batch,
+        _read_held_out(held_out, template, forms, narrowed),
         shapes,
         choose_dtypes(source_dtypes),
         _make_fingerprint(narrowed, {}, complete_forms(forms, first_batch)),
@@ -263,6 +258,8 @@ def _check_batch(
 def _read_held_out(
     source: Any, template: Template, forms: Forms, training: Batch
 ) -> Batch:
+    if source is None:
+        return select_rows(training, slice(0))
     find_template(source, "`held_out`")
     rows = open_rows(source, template, forms, "`held_out`")
     return _check_held_out(rows.arrays or rows.read(np.arange(rows.count)), training)
@@ -327,14 +324,11 @@ def infer_batch_shapes(batch: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStru
         (4, 2)
     """
     # JAX's arrays and types have no values, or none in this process.
+    jax_types = jax.Array, jax.ShapeDtypeStruct, jax.core.ShapedArray
     arrays = {
-        name: x if _is_jax_type(x) else convert_columns({name: x}, {})[name]
+        name: x if isinstance(x, jax_types) else convert_columns({name: x}, {})[name]
         for name, x in batch.items()
     }
     count_examples(arrays)
     dtypes = choose_dtypes({name: x.dtype for name, x in arrays.items()})
     return {n: jax.ShapeDtypeStruct(x.shape, dtypes[n]) for n, x in arrays.items()}
-
-
-def _is_jax_type(value: Any) -> bool:
-    return isinstance(value, jax.Array | jax.ShapeDtypeStruct | jax.core.ShapedArray)

@@ -143,7 +143,7 @@ def flatten_dataset(
     """Returns the dataset that a run reads, and the template of the user's batches."""
     if not isinstance(data, UserDataset):
         return data, {name: name for name in data.example_shapes()}
-    dtypes = choose_dtypes(data.source_dtypes, precision)
+    flat, dtypes = data.flat, choose_dtypes(data.source_dtypes, precision)
     if format_1.is_active():
         if data.num_examples is not None:  # Only a function's arrays kept their types.
             wide = {name: get_32_bit_type(dtype) for name, dtype in dtypes.items()}
@@ -152,7 +152,5 @@ def flatten_dataset(
                     format_1.warn(log, f"`{name}` is {wide[name]}, not {dtypes[name]}")
             dtypes = wide
         marked = dataclasses.replace(data.fingerprint, preprocessing=format_1.MARKER)
-        data = dataclasses.replace(
-            data, flat=dataclasses.replace(data.flat, fingerprint=marked)
-        )
-    return dataclasses.replace(data.flat, dtypes=dtypes), data.template
+        flat = dataclasses.replace(flat, fingerprint=marked)
+    return dataclasses.replace(flat, dtypes=dtypes), data.template
