@@ -25,12 +25,13 @@ from diamond.runtime.data import sampling
 from diamond.runtime.sums import degeneracy, likelihoods, moments
 from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
 from diamond.runtime.sums.moments import Array
-from diamond.runtime.sums.warm_start import start_from_sample
 
 # Fits that exist have mostly ended by then, and never pay for the test.
 STEPS_BEFORE_SEPARATION_TEST = 5
 # A sample's solution is no closer than this to that of all rows anyway.
 ROUGH_TOLERANCE = 1e-3
+MAX_ROUGH_PASSES = 15
+_LEFT = "rough_passes_left"
 
 
 def regression(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
@@ -38,15 +39,39 @@ def regression(term: Linear | Logistic, columns: Columns, tolerance: float) -> S
     sums = _build(term, columns, tolerance)
     if isinstance(term, Linear) or columns.num_rows < sampling.MIN_ROWS_TO_SAMPLE:
         return sums
+    return _start_from_sample(sums, _build(term, columns, ROUGH_TOLERANCE))
 
-    def carry_over(params: Arrays) -> Arrays | None:
-        if not params["spread"].all():  # Other rows may vary in a column left out.
-            return None
-        kept = {name: params[name] for name in ("center", "spread", "weights")}
-        fresh = {"num_steps": np.ones(()), "objective": np.array(1e300)}
-        return sums.init(0) | kept | fresh
 
-    return start_from_sample(sums, _build(term, columns, ROUGH_TOLERANCE), carry_over)
+def _start_from_sample(sums: Sums, rough: Sums) -> Sums:
+    """Returns `sums`, with passes over a sample first, which `rough` solves loosely.
+
+    Newton's method needs five to ten passes from afar, and two or three from close by.
+    A sample only supplies the start, so the result is still that of all rows. If the
+    sample misleads, the model starts anew.
+    """
+
+    def update(params: Arrays, totals: Arrays) -> Arrays:
+        if not params[_LEFT]:
+            return sums.update(params, totals) | {_LEFT: params[_LEFT]}
+        start = sums.init(0) | {_LEFT: np.zeros(())}  # The seed has no effect.
+        try:
+            after = rough.update(params, totals) | {_LEFT: params[_LEFT] - 1}
+        except FitError:  # All rows may determine what the sample does not.
+            return start
+        if not rough.done(params, after):
+            return after if after[_LEFT] else start
+        if not after["spread"].all():  # Other rows may vary in a column left out.
+            return start
+        kept = {name: after[name] for name in ("center", "spread", "weights")}
+        return start | kept | {"num_steps": np.ones(()), "objective": np.array(1e300)}
+
+    return sums._replace(
+        init=lambda seed: sums.init(seed) | {_LEFT: np.array(float(MAX_ROUGH_PASSES))},
+        update=update,
+        done=lambda before, after: not before[_LEFT] and sums.done(before, after),
+        max_passes=sums.max_passes and sums.max_passes + MAX_ROUGH_PASSES,
+        is_rough=lambda params: bool(params[_LEFT]),
+    )
 
 
 def _build(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
