@@ -30,7 +30,6 @@ from diamond.runtime.reference import (
     gathered_loss,
     jax_ops,
     phases,
-    population,
     updates,
     weighted_loss,
 )
@@ -46,7 +45,7 @@ from diamond.runtime.reference.model_variables import (
 )
 from diamond.runtime.reference.rows import make_row_finder, make_row_restorer
 from diamond.runtime.reference.shards import make_replica_sharding
-from diamond.runtime.reference.state import ReferenceState
+from diamond.runtime.reference.state import ReferenceState, map_members
 from diamond.runtime.reference.timeline import make_replica_axes
 from diamond.runtime.reference.vectors import (
     Array,
@@ -248,7 +247,15 @@ class ReferenceEngine:
         self, state: ReferenceState, source: int, targets: Sequence[int]
     ) -> ReferenceState:
         """Gives members of a population all state of another one."""
-        return population.copy_member(self.axes[0], state, source, targets)
+        axis = self.axes[0]
+        origins = [
+            source * axis.stride + member % axis.stride
+            if axis.get_rank(member) in targets
+            else member
+            for member in range(self.num_members)
+        ]
+        # Fields that the scheme does not need are empty, and stay so.
+        return map_members(lambda xs: xs and tuple(xs[i] for i in origins), state)
 
     def _evaluate(
         self, measure: Any, batch: Batch, parts: Any, *, may_diverge: bool = False

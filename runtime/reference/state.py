@@ -9,13 +9,15 @@ a slot from step 0, so the pytree structure is constant over a run. The accessor
 the slot that is active at the current step.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Tree, Vector, flatten, unflatten
 
 PerMember = tuple[Any, ...]
+# Levels of nesting above the per-member tuples in a `ReferenceState` field, if not 0.
+_MEMBER_DEPTHS = {"rules": 2, "codecs": 3, "push_sums": 2}
 
 
 class ReferenceState(NamedTuple):
@@ -94,6 +96,22 @@ class ReferenceState(NamedTuple):
         """Returns a copy in which `push_sum_states(axis)` is `states`."""
         path = axis.index, axis.agreement_at(self.step).index
         return self._replace(push_sums=_set_nested(self.push_sums, path, tuple(states)))
+
+
+def map_members(fn: Callable[..., Any], *states: ReferenceState) -> ReferenceState:
+    """Like `jax.tree.map`, but treats the per-member tuples of `states` as leaves."""
+
+    def descend(depth: int, *nodes: Any) -> Any:
+        if depth == 0:
+            return fn(*nodes)
+        return tuple(descend(depth - 1, *items) for items in zip(*nodes, strict=True))
+
+    fields = {
+        name: descend(_MEMBER_DEPTHS.get(name, 0), *(getattr(s, name) for s in states))
+        for name in ReferenceState._fields
+        if name not in ("step", "period")  # All members share these.
+    }
+    return states[0]._replace(**fields)
 
 
 def _set_nested(nested: tuple[Any, ...], path: Sequence[int], value: Any) -> Any:

@@ -30,15 +30,13 @@ from diamond.runtime.reference.compression.blockwise import Residual
 from diamond.runtime.reference.compression.dgc import DgcState
 from diamond.runtime.reference.engine import ReferenceEngine
 from diamond.runtime.reference.phases import start_phases
-from diamond.runtime.reference.state import ReferenceState
+from diamond.runtime.reference.state import ReferenceState, map_members
 from diamond.runtime.reference.updates import set_schedule_step
 from diamond.runtime.reference.vectors import Tree, average
 
 Event = dict[str, Any]  # One line of `events.jsonl`.
 Ranks = tuple[int, ...]
 
-# Levels of nesting above the per-member tuples in a `ReferenceState` field, if not 0.
-_MEMBER_DEPTHS = {"rules": 2, "codecs": 3, "push_sums": 2}
 # State fields that a rank never adopts from another: SCAFFOLD's drift and residuals.
 _PRIVATE_FIELDS = {"drift", "residual", "worker", "server"}
 
@@ -169,32 +167,16 @@ class RoundsReplay:
         return _split_ranks(state, len(group))
 
 
-def _map_members(fn: Callable[..., Any], *states: ReferenceState) -> ReferenceState:
-    """Like `jax.tree.map`, but treats the per-member tuples of `states` as leaves."""
-
-    def descend(depth: int, *nodes: Any) -> Any:
-        if depth == 0:
-            return fn(*nodes)
-        return tuple(descend(depth - 1, *items) for items in zip(*nodes, strict=True))
-
-    fields = {
-        name: descend(_MEMBER_DEPTHS.get(name, 0), *(getattr(s, name) for s in states))
-        for name in ReferenceState._fields
-        if name not in ("step", "period")  # All members share these.
-    }
-    return states[0]._replace(**fields)
-
-
 def _split_ranks(state: ReferenceState, num_ranks: int) -> list[ReferenceState]:
     """Splits a state along the outermost axis, into one state per rank."""
     size = len(state.params) // num_ranks
     spans = [slice(i * size, (i + 1) * size) for i in range(num_ranks)]
-    return [_map_members(operator.itemgetter(span), state) for span in spans]
+    return [map_members(operator.itemgetter(span), state) for span in spans]
 
 
 def _join_ranks(states: Sequence[ReferenceState]) -> ReferenceState:
     """Concatenates per-rank states, inverting `_split_ranks`."""
-    return _map_members(lambda *members: sum(members, ()), *states)
+    return map_members(lambda *members: sum(members, ()), *states)
 
 
 def _copy_fields(
