@@ -123,15 +123,14 @@ class ReferenceEngine:
         return state._replace(variables=jax_ops.as_numpy(variables))
 
     def make_state(
-        self, params: Sequence[Any], *, keys: Sequence[jax.Array] = (), **overrides: Any
+        self, params: Sequence[Any], *, keys: Sequence[jax.Array] = ()
     ) -> ReferenceState:
-        """Builds a state, initializing every field that is not passed.
+        """Builds the state at step 0 around the given parameters.
 
         Args:
             params: One parameter tree per member.
             keys: One PRNG key per member for the model's non-parameter variables.
                 Defaults to `jax.random.key(0)`.
-            overrides: Other `ReferenceState` fields, such as `step` or `rules`.
 
         Raises:
             ValueError: If `params` does not have one entry per member.
@@ -152,8 +151,7 @@ class ReferenceEngine:
             state = state._replace(variables=jax_ops.as_numpy(tuple(map(init, keys))))
         if self.scheme.train.average is not None:
             state = state._replace(averages=trees)
-        state = state._replace(period=self._periods.initial_state)
-        return state._replace(**overrides)
+        return state._replace(period=self._periods.initial_state)
 
     def periods(self, state: ReferenceState) -> tuple[tuple[int, int], ...]:
         """Returns `(first step, period)` for each known change of the period."""

@@ -189,11 +189,6 @@ class ReplicaAxis:
         return isinstance(self.rules[0], SeparateModels)
 
     @property
-    def is_population(self) -> bool:
-        """Whether they are those of a population."""
-        return isinstance(self.rules[0], Population)
-
-    @property
     def is_loose(self) -> bool:
         """Whether replicas along the axis can differ between steps, in any phase."""
         return self.has_separate_models or any(
@@ -203,7 +198,8 @@ class ReplicaAxis:
     @property
     def team_size(self) -> int:
         """Number of consecutive ranks that train on the same examples."""
-        return self.size if self.is_population else self.num_stragglers + 1
+        is_population = isinstance(self.rules[0], Population)
+        return self.size if is_population else self.num_stragglers + 1
 
     @property
     def num_members(self) -> int:

@@ -19,7 +19,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.step.task import Mean, Task, split_aux
-from diamond.runtime.reference.batches import Batch
+from diamond.runtime.reference.batches import Batch, count_examples
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Tree
 
@@ -48,7 +48,7 @@ def add_loss_scales(
     weights = [compute_weight(params, shard) for shard in shards]
     scales = num_losses * compute_scales(axes, weights)
     return [
-        {**shard, SCALES: np.stack([scale] * len(next(iter(shard.values()))))}
+        {**shard, SCALES: np.stack([scale] * count_examples(shard))}
         for shard, scale in zip(shards, scales, strict=True)
     ]
 

@@ -144,7 +144,7 @@ class Parabola:
     def at(self, positions, step=1, **memories):
         """Returns a state with the members at some positions."""
         trees = [{"w": np.array([x], float)} for x in positions]
-        return self.engine.make_state(trees, step=step, **memories)
+        return self.engine.make_state(trees)._replace(step=step, **memories)
 
     def steps(self, targets, num, state=None):
         """Returns where the members are after each of some steps."""

@@ -78,7 +78,7 @@ def test_a_state_is_made_again_from_its_parts():
     engine = engine_of(axis, precision="fp32")
     state = trained(engine, 3)
     parts = state._asdict()
-    copy = engine.make_state(parts.pop("params"), **parts)
+    copy = engine.make_state(parts.pop("params"))._replace(**parts)
     np.testing.assert_array_equal(
         members(trained(engine, 3, copy)), members(trained(engine, 3, state))
     )

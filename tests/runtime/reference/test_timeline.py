@@ -186,8 +186,8 @@ def test_a_new_codec_begins_without_residuals_and_the_rule_goes_on():
     before = trained(alone, 4)
     assert any(r.worker.any() for r in before.codecs[0][0][0])
     assert all(met.momentum.any() for met in before.rules[0][0])
-    fresh = alone.make_state(
-        before.params, step=4, optimizer=before.optimizer, rules=before.rules
+    fresh = alone.make_state(before.params)._replace(
+        step=4, optimizer=before.optimizer, rules=before.rules
     )
     expected = members(trained(alone, 6, fresh))
     np.testing.assert_array_equal(members(trained(both, 10)), expected)
@@ -203,6 +203,6 @@ def test_codecs_in_turn_are_each_what_they_are_alone():
         engine = engine_of(On(4, SYNC, codec))
         if by_hand is not None:
             parts = {"step": by_hand.step, "optimizer": by_hand.optimizer}
-            by_hand = engine.make_state(by_hand.params, **parts)
+            by_hand = engine.make_state(by_hand.params)._replace(**parts)
         by_hand = trained(engine, steps, by_hand)
     np.testing.assert_array_equal(members(state), members(by_hand))
