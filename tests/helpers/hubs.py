@@ -35,6 +35,11 @@ class Served:
         assert event is not None
         return event
 
+    @property
+    def address(self):
+        """Where a hub that listens on the default address is found."""
+        return f"127.0.0.1:{self.hub.port}"
+
     @contextlib.contextmanager
     def connected(self, identity, timeout=TIMEOUT, check=allow):
         """Yields both ends of a connection: the site's link and the hub's number."""

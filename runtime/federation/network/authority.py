@@ -126,11 +126,6 @@ class Authority:
         """How many sites the scheme has."""
         return self._read().num_sites
 
-    @property
-    def address(self) -> str:
-        """The address that invitations have by default."""
-        return self._read().address
-
     def record_port(self, port: int) -> None:
         """Completes a default address that left the choice of a port to the system."""
         with self._editing() as listing:

@@ -224,7 +224,7 @@ def test_a_caller_without_tls_gets_nothing(run):
 
 def test_a_coordinator_with_another_fingerprint_learns_nothing(run, tmp_path):
     with serving(tmp_path / "other") as other:
-        address = other.authority.address
+        address = other.address
         with pytest.raises(RefusedError, match="not match the invitation's finger"):
             run.enroll(0, address)
         identity = dataclasses.replace(run.enroll(0), address=address)
@@ -243,7 +243,7 @@ def test_a_site_cannot_pose_as_the_coordinator(run, tmp_path, monkeypatch):
             Authority, "make_server_credentials", lambda _, c=credentials: c
         )
         with serving(tmp_path / "other") as other:
-            identity = dataclasses.replace(victim, address=other.authority.address)
+            identity = dataclasses.replace(victim, address=other.address)
             assert_refused(other, identity, "fingerprint")
 
 

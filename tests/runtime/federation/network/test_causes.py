@@ -192,7 +192,7 @@ from diamond.runtime.federation.network.errors import RefusedError
 folder = pathlib.Path(sys.argv[1])
 with serving(folder / "a") as run, serving(folder / "b") as other:
     try:
-        run.enroll(0, other.authority.address)
+        run.enroll(0, other.address)
     except RefusedError:
         print("refused", "jax" in sys.modules)
 """
