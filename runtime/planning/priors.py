@@ -125,9 +125,8 @@ def estimate_penalty(scheme: Scheme) -> Penalty:
 
 def knows_codec(scheme: Scheme, block: Replicas) -> bool:
     """Whether the priors say what the codec of a block costs under its rule."""
-    codec, table = block.compression, _make_table(_choose_task(scheme))
-    is_exact = isinstance(codec, NoCompression)
-    return is_exact or table.estimate_codec(codec, block.consistency) is not None
+    table = _make_table(_choose_task(scheme))
+    return table.estimate_codec(block.compression, block.consistency) is not None
 
 
 def _choose_task(scheme: Scheme) -> str:

@@ -40,19 +40,13 @@ LEAST_EXCESS = 0.01
 
 
 class Trial(NamedTuple):
-    """One exchange on one task, with the excess of each seed."""
+    """One exchange on one task, with its mean excess over the seeds."""
 
     task: str
     members: int
-    steps: int
     rule: Any
     codec: Any
-    excesses: tuple[float, ...]
-
-    @property
-    def excess(self) -> float:
-        """The mean over the seeds."""
-        return statistics.fmean(self.excesses)
+    excess: float
 
 
 class Estimate(NamedTuple):
@@ -69,10 +63,9 @@ def read_trials() -> tuple[Trial, ...]:
         Trial(
             row["task"],
             row["members"],
-            row["steps"],
             parse_term("consistency", row["consistency"]),
             parse_term("compression", row["compression"]),
-            tuple(math.log(ratio or MAX_RATIO) for ratio in row["ratios"]),
+            statistics.fmean(math.log(ratio or MAX_RATIO) for ratio in row["ratios"]),
         )
         for row in json.loads(PATH.read_text(encoding="utf-8"))
     )

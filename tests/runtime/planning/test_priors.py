@@ -50,9 +50,7 @@ def estimate(clauses, *overrides, task=TASK):
     ],
 )
 def test_parts_add_up_between_trials(rule, codec, excess, is_doubted):
-    table = Table(
-        [Trial("a", 4, 100, *parse(*key), (x,)) for key, x in MADE_UP.items()]
-    )
+    table = Table([Trial("a", 4, *parse(*key), x) for key, x in MADE_UP.items()])
     rule, codec = parse(rule, codec)
     parts = table.estimate_rule(rule), table.estimate_codec(codec, rule)
     assert sum(part.excess for part in parts) == pytest.approx(excess)
@@ -78,7 +76,7 @@ def test_every_candidate_is_legal_and_dearer_than_the_exact_one(task):
 
 def test_a_measured_exchange_gets_its_own_figure():
     exchange = parse("local(every = 32)", "none")
-    [trial] = [t for t in read_trials() if (*t[:2], *t[3:5]) == ("text", 4, *exchange)]
+    [trial] = [t for t in read_trials() if t[:4] == ("text", 4, *exchange)]
     penalty = estimate("consistency = local(every = 32)")
     assert penalty.factor == pytest.approx(math.exp(trial.excess))
 
