@@ -37,8 +37,7 @@ def is_overlapped(
     if isinstance(rule, Pipelined) and has_outer:
         return False  # Twins take the gradients once a step, for the outermost axis.
     # A mesh overlaps on twin devices, which only CPUs have.
-    is_partitioned = any(traffic.by_partitioner for traffic in plan.traffic)
-    return machine.platform == "cpu" and not is_partitioned
+    return machine.platform == "cpu" and not plan.partitioned_axes
 
 
 def estimate_twin_seconds(plan: Plan, exchange: Exchange, machine: Machine) -> float:

@@ -191,6 +191,11 @@ class Plan:
         return tuple(axis.name for axis in self.axes if axis.is_loose)
 
     @property
+    def partitioned_axes(self) -> set[str]:
+        """Names of the axes whose collectives XLA's partitioner inserts."""
+        return {axis for t in self.traffic if t.by_partitioner for axis in t.axes}
+
+    @property
     def num_parameters(self) -> int:
         """Number of scalar parameters in one replica."""
         return sum(tensor.elements for tensor in self.tensors)
@@ -260,9 +265,8 @@ class Plan:
             messages = exchange.messages_of(due[exchange.name])
             # Averaging optimizer state is pointless if an outer axis resets that state
             # later in the same step.
-            if any(
-                outer.name in sender_names for outer in self._list_later_resets(index)
-            ):
+            resets = self._list_later_resets(index)
+            if any(outer.name in sender_names for outer in resets):
                 messages = tuple(m for m in messages if not m.is_optimizer_state)
             yield exchange, messages
 

@@ -84,7 +84,7 @@ def add_work_and_activations(
     """Like `add_work` and `add_activation_memory`, from one step without exchanges."""
     step = _trace_step(plan, task, batch_shapes, _find_server_exchanges(plan))
     plan = _add_work(plan, step.jaxpr, is_on_cpu)
-    if any(traffic.by_partitioner for traffic in plan.traffic):
+    if plan.partitioned_axes:
         return plan
     return _add_temporaries(plan, step, is_on_cpu)
 
@@ -158,7 +158,7 @@ def add_activation_memory(
     is returned unchanged. The arguments are the same as for `add_flops`, and
     `is_on_cpu` says which of XLA's compilers to model.
     """
-    if any(traffic.by_partitioner for traffic in plan.traffic):
+    if plan.partitioned_axes:
         return plan
     # Take the step with the most exchanges as the worst case.
     due = max(list_step_variants(plan), key=len)

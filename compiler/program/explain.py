@@ -292,9 +292,8 @@ def _tabulate_bytes_sent(plan: Plan, transport: Transport) -> list[list[str]]:
     ratio_header = f"of a dense {precision} all-reduce"
     time_header = "time on its link" if seconds else ""
     rows = [["axis", "per step, on average", ratio_header, time_header]]
-    partitioned_axes = {t.axis for t in plan.traffic if t.by_partitioner}
     for name, sent_bytes in plan.wire_bytes().items():
-        if name in partitioned_axes:
+        if name in plan.partitioned_axes:
             rows.append([name, "chosen by XLA's partitioner", "", ""])
             continue
         ratio = format_ratio(sent_bytes, count_dense_bytes(plan, plan.axis(name)))

@@ -63,7 +63,7 @@ def find_overlapping(plan: Plan) -> dict[str, BoundExchange]:
     """Returns the exchanges that can overlap with the next steps, by name."""
     # Overlapped steps are fully manual `shard_map`s, which rules out XLA's partitioner.
     # They are also cut in a way of their own, which rules out turns.
-    if plan.offload != "none" or any(t.by_partitioner for t in plan.traffic):
+    if plan.offload != "none" or plan.partitioned_axes:
         return {}
     return select_overlappable(bind_exchanges(plan))
 

@@ -149,18 +149,15 @@ def _read_costs(
 
     bytes_by_axis = plan.wire_bytes()
     seconds_by_axis = plan.wire_seconds(machine.transport if machine else "gloo")
-    partitioned_axes = {
-        name for t in plan.traffic if t.by_partitioner for name in t.axes
-    }
     seconds = sum(seconds_by_axis.values()) if axis in seconds_by_axis else None
     # A scheme that sends nothing takes no time, even without a declared link.
-    if not partitioned_axes and not any(bytes_by_axis.values()):
+    if not plan.partitioned_axes and not any(bytes_by_axis.values()):
         seconds = 0.0
     sent_bytes = bytes_by_axis[axis] if axis else 0.0
     return CostRow(
         *variant,
         axis,
-        sent_bytes=None if axis in partitioned_axes else sent_bytes,
+        sent_bytes=None if axis in plan.partitioned_axes else sent_bytes,
         dense_bytes=count_dense_bytes(plan, plan.axis(axis)) if axis else 0.0,
         wire_seconds=seconds,
         latency=plan.axis(axis).latency if axis else None,

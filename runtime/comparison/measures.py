@@ -136,10 +136,9 @@ def _measure(
     plan, steps = candidate.plan, [trial.least_steps for trial in trials]
     seconds = [count_seconds(tuned, count) for count in steps]
     rates = [_cut_plan(plan, count).wire_bytes() for count in steps]
-    unknown_axes = {axis for t in plan.traffic if t.by_partitioner for axis in t.axes}
     sent_bytes = {
         axis: None
-        if axis in unknown_axes
+        if axis in plan.partitioned_axes
         else summarize([n * rate[axis] for n, rate in zip(steps, rates, strict=True)])
         for axis in plan.axis_sizes
     }

@@ -30,8 +30,7 @@ def make_byte_counter(plan: Plan) -> Callable[[int], Mapping[str, int]]:
         >>> make_byte_counter(Plan("tiny", 10, 8, "fp32"))(0)
         {}
     """
-    unknown_axes = {axis for t in plan.traffic if t.by_partitioner for axis in t.axes}
-
+    unknown_axes = plan.partitioned_axes
     every_step_bytes = {axis.name: 0.0 for axis in plan.axes}
     # If devices send different amounts, as pipeline stages do, count the busiest.
     for traffic in select_busiest_traffic(plan.traffic):
