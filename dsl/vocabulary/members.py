@@ -6,6 +6,7 @@ compiler and the runtime use these helpers to choose a coordination protocol, an
 derive the scheme (the training configuration) for the members that are present.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -63,6 +64,11 @@ def count_batch_shards(scheme: Scheme) -> int:
     # With gradient coding, all members of a group process the same examples.
     group_size = redundancy.stragglers + 1 if isinstance(redundancy, Coded) else 1
     return scheme.mesh[0].size // group_size
+
+
+def count_member_devices(scheme: Scheme) -> int:
+    """Returns the devices of one member: those of all axes inside the outermost."""
+    return math.prod(axis.size for axis in scheme.mesh[1:])
 
 
 def resize_members(scheme: Scheme, num_members: int) -> Scheme:

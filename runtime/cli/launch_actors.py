@@ -7,13 +7,13 @@ their messages, using either local subprocesses or a Ray cluster.
 """
 
 import importlib.util
-import math
 import sys
 from contextlib import AbstractContextManager
 from pathlib import Path
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.members import count_member_devices
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.console.progress import Progress
@@ -65,8 +65,7 @@ def _make_transport(
     scheme: Scheme, run_dir: Path, args: LaunchOptions, progress: Progress
 ) -> AbstractContextManager[Transport]:
     """Returns a transport that starts `diamondc member`, locally or on Ray."""
-    # All inner mesh axes are local to a member.
-    num_devices = math.prod(inner.size for inner in scheme.mesh[1:])
+    num_devices = count_member_devices(scheme)
     arguments = [*DIAMONDC_ARGS, "member", args.file, "--out", str(run_dir)]
     # Pass the scheme as text, with overrides applied. The file might be edited before a
     # replacement member starts.

@@ -6,7 +6,6 @@ program. It synchronizes with the other members through the launching process, t
 hidden from the help.
 """
 
-import math
 import os
 import platform
 from pathlib import Path
@@ -52,6 +51,7 @@ def member(
             # On a cluster, this host's libraries may differ from the coordinator's.
             with explain_library_errors():
                 from diamond.dsl.load import load_text
+                from diamond.dsl.vocabulary.members import count_member_devices
                 from diamond.runtime.devices import prepare_devices
                 from diamond.runtime.islands.job import Job
                 from diamond.runtime.islands.roles import compile_member
@@ -59,8 +59,7 @@ def member(
                 from diamond.runtime.training.session import open_session
 
             scheme, _ = load_text(scheme_text, f"{out}/scheme")
-            # The outermost axis spans the members. Only the inner axes are local.
-            num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
+            num_devices = count_member_devices(scheme)
             devices = prepare_devices(num_devices, precision=scheme.train.precision)
             # The scheme arrives as text. `file` only anchors its relative data paths.
             session = open_session(scheme, Path(file).parent, engine=None, run_dir=out)

@@ -49,6 +49,7 @@ def replay(run: Path, engine: str) -> None:
     drift apart, so the command only reports how long they agree.
     """
     from diamond.dsl.load import load_stored
+    from diamond.dsl.vocabulary.members import count_member_devices
     from diamond.runtime.console.progress_bar import open_progress
     from diamond.runtime.devices import prepare_devices
     from diamond.runtime.islands.job import Job
@@ -67,9 +68,7 @@ def replay(run: Path, engine: str) -> None:
     scheme = load_stored(events[0]["scheme"], f"{run}/scheme")
     precision = scheme.train.precision
     # All members share one set of devices, so the outermost axis needs none.
-    num_devices = math.prod(axis.size for axis in scheme.mesh[1:])
-    if engine == "reference":
-        num_devices = 1
+    num_devices = 1 if engine == "reference" else count_member_devices(scheme)
     devices = prepare_devices(num_devices, precision=precision)
     session = open_session(scheme, Path(events[0]["root"]), engine=None, run_dir=run)
     job = Job(session, RunDirectory(run))

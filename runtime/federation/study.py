@@ -19,6 +19,7 @@ from diamond.compiler.step.state import State
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.members import count_member_devices
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import get_partition, replicas_agree_after
 from diamond.runtime.checkpoints import leaves, resize
@@ -72,7 +73,7 @@ def plan_study(
 ) -> "Study":
     """Plans a scheme for opened data, on virtual devices if it is only traced."""
     devices = prepare_devices(
-        math.prod(axis.size for axis in scheme.mesh[1:]),
+        count_member_devices(scheme),
         precision=scheme.train.precision,
         force_virtual=is_traced,
         on_cpu=find_regime(scheme.model).is_on_host,
