@@ -14,7 +14,11 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
-from diamond.runtime.cli.scheme import find_policy_violations, load_policy
+from diamond.runtime.cli.scheme import (
+    find_policy_violations,
+    key_by_ledger,
+    load_policy,
+)
 from diamond.runtime.failures import RunInterruptedError, SetupError
 from diamond.runtime.system.stop_signals import list_stop_signals
 
@@ -95,7 +99,7 @@ def join(
         run_dir=out or Path("runs") / name,
         load=partial(_load_served_scheme, policy=policy),
         ask_consent=ask_consent,
-        policies={Path(f"{policy_file}.sent"): policy} if policy else {},
+        policies=key_by_ledger(policy, policy_file),
         plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
         timeout=heartbeat_timeout,
     )

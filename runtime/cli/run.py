@@ -17,7 +17,7 @@ from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.result import print_result
-from diamond.runtime.cli.scheme import load_policy, load_scheme
+from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.visibility import is_listed
@@ -123,8 +123,6 @@ def run(
             policies=[policy] if policy else [],
         )
         log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
-        # Byte budgets can span runs, so usage is logged beside the policy file.
-        policies = {Path(f"{policy_file}.sent"): policy} if policy else {}
         with source_map.locate_errors():
             result = run_session(
                 session,
@@ -133,7 +131,7 @@ def run(
                 may_resize=resize,
                 may_change=change,
                 log=log,
-                policies=policies,
+                policies=key_by_ledger(policy, policy_file),
                 profile=profile,
             )
         table = None

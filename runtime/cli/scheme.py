@@ -7,6 +7,7 @@ to the others. The parser is imported lazily to keep `diamondc --help` fast.
 
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
@@ -67,6 +68,12 @@ def load_policy(file: str | None) -> Policy | None:
             f"{file} has no `policy` block: write `policy {{ every = 50 }}`"
         )
     return scheme.policy
+
+
+def key_by_ledger(policy: Policy | None, file: str | None) -> dict[Path, Policy]:
+    """Returns the policy that was loaded from `file`, by the path of its ledger."""
+    # Byte budgets can span runs, so usage is logged beside the policy file.
+    return {Path(f"{file}.sent"): policy} if policy else {}
 
 
 def find_policy_violations(
