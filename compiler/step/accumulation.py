@@ -9,10 +9,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 
 from diamond.compiler.step.model_variables import Variables
-from diamond.compiler.step.task import Batch, Metrics, Params
+from diamond.compiler.step.task import Batch, Metrics, Params, make_zeros
 
 LossWithAux = tuple[jax.Array, tuple[Metrics, Variables]]
 
@@ -58,6 +57,7 @@ def accumulate_gradients(
         The mean metrics, the mean gradients, and the final variables.
 
     Example:
+        >>> import jax.numpy as jnp
         >>> def step(x, count, batch):
         ...     return batch["x"].mean(), batch["x"].mean(), count + 1
         >>> result = accumulate_gradients(step, 0.0, 0, {"x": jnp.arange(4.0)}, 2)
@@ -85,7 +85,7 @@ def accumulate_gradients(
     # Trace for the accumulator's shapes: gradients may be sharded unlike `params`.
     first = {name: array[0] for name, array in microbatches.items()}
     metrics, gradients, _ = jax.eval_shape(gradient_fn, params, variables, first)
-    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), (metrics, gradients))
+    zeros = make_zeros((metrics, gradients))
     ((metrics, gradients), variables), _ = jax.lax.scan(
         add_microbatch, (zeros, variables), microbatches
     )

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.exchange.payloads.uncompressed import omit_leaves, select_leaves
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.compiler.step.shared_arrays import copy_shared
@@ -58,8 +59,8 @@ class FrozenLeaves(NamedTuple):
         if not self.indices:
             return params, None
         leaves, treedef = jax.tree.flatten(params)
-        trained = [None if i in self.indices else x for i, x in enumerate(leaves)]
-        frozen = [x if i in self.indices else None for i, x in enumerate(leaves)]
+        trained = omit_leaves(leaves, self.indices)
+        frozen = select_leaves(leaves, self.indices)
         return jax.tree.unflatten(treedef, trained), jax.tree.unflatten(treedef, frozen)
 
     def join(self, trained: Params, frozen: Params) -> Params:
@@ -93,8 +94,7 @@ class FrozenLeaves(NamedTuple):
 
     def drop_gradients(self, gradients: Params) -> list[Any]:
         """Flattens gradients, with None for the unread ones, which are all zeros."""
-        leaves = jax.tree.leaves(gradients)
-        return [None if i in self.unread else x for i, x in enumerate(leaves)]
+        return omit_leaves(jax.tree.leaves(gradients), self.unread)
 
     def fill_gradients(
         self, gradients: Sequence[Any], tensors: Sequence[TensorSpec]

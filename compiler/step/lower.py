@@ -34,7 +34,7 @@ from diamond.compiler.step.model_variables import (
     get_variables_init,
 )
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
-from diamond.compiler.step.task import Batch, Metrics, Params
+from diamond.compiler.step.task import Batch, Metrics, Params, trace_init
 from diamond.compiler.step.xla_partition import XlaPartition
 
 
@@ -66,9 +66,8 @@ class Lowering:
 
     def abstract_state(self) -> StateArrays:
         """Returns the shapes and dtypes of the state without allocating it."""
-        key = jax.eval_shape(lambda: jax.random.key(0))
-        params = jax.eval_shape(self.init_params, key)
-        variables = jax.eval_shape(self.init_variables, key)
+        params = trace_init(self.init_params)
+        variables = trace_init(self.init_variables)
         return jax.eval_shape(self.init_state, params, variables)  # type: ignore[no-any-return]
 
     def make_step(self, due: DueExchanges) -> StepFn:

@@ -30,9 +30,7 @@ def synchronous() -> Rule:
     """
     return Rule(
         subject="gradients",
-        every=1,
         init=lambda params, mean: (),
-        contribute=lambda gradients, params, state: gradients,
         apply_mean=lambda gradients, mean, params, state: (mean, state),
         equations=("g <- mean[g]",),
     )
