@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.parallelism.zero_gather import are_blocks_alike
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.task import (
@@ -159,7 +159,7 @@ def differentiate_by_blocks(
     scale = model.loss_scale
     sections = Sections(compute_metrics, gather(select_block(params, 0)), num_blocks)
     blocks = [{BLOCKS: params[BLOCKS][str(index)]} for index in range(num_blocks)]
-    others = {name: layer for name, layer in params.items() if name != BLOCKS}
+    others = drop_blocks(params)
     first = _select_read(lambda p: sections.embed(gather(p), None, batch), others)
     # With `jit`, the blocks share a trace, and so an executable.
     run_block = jax.jit(lambda *args: forward(sections.block, *args))

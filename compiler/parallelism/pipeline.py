@@ -57,7 +57,11 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.slots import UNUSED, StageTick, assign_slots
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    PipelineParts,
+    drop_blocks,
+)
 from diamond.compiler.parallelism.stages.stage import (
     Stage,
     StageCarry,
@@ -107,7 +111,7 @@ def pipeline_value_and_grad(
                 "with dropout or batch statistics: use `one_f_one_b`"
             )
         blocks = params[BLOCKS]
-        ends = _select_ends(params)
+        ends = drop_blocks(params)
         microbatches = {
             name: array.reshape(table.num_microbatches, -1, *array.shape[1:])
             for name, array in batch.items()
@@ -169,12 +173,7 @@ def _select_local_variables(
         lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, start, num_blocks),
         variables.get(BLOCKS, {}),
     )
-    return StageVariables(_select_ends(variables), blocks)
-
-
-def _select_ends(tree: dict[str, Any]) -> dict[str, Any]:
-    """Returns the entries outside the blocks, such as the embedding and the head."""
-    return {name: subtree for name, subtree in tree.items() if name != BLOCKS}
+    return StageVariables(drop_blocks(variables), blocks)
 
 
 def _merge_variables(

@@ -18,7 +18,7 @@ from diamond.compiler.parallelism.layers.block_loop import (
     stack_blocks,
 )
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.parallelism.zero import ZeroGroup
 from diamond.compiler.plan import TensorSpec
 
@@ -113,4 +113,4 @@ class ZeroGather:
 def _split(tree: Tree) -> tuple[list[Tree], Tree]:
     """Returns the blocks in the model's order, and everything else."""
     blocks = [tree[BLOCKS][str(index)] for index in range(len(tree[BLOCKS]))]
-    return blocks, {name: node for name, node in tree.items() if name != BLOCKS}
+    return blocks, drop_blocks(tree)

@@ -21,7 +21,7 @@ import numpy as np
 from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.step.task import Batch, BatchShapes, Params, Task, trace_init
 from diamond.dsl.legality.finding import Finding, LegalityError
 from diamond.dsl.legality.parallelism.pipeline_module import (
@@ -34,7 +34,7 @@ from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.data.dataset import make_batch_shapes
 from diamond.runtime.tasks.loss_probe import UnsupportedLossError, find_model_call
 from diamond.runtime.tasks.losses import LossFn
-from diamond.runtime.tasks.user_pipeline import EmbedAndHead, SplitModule, drop_blocks
+from diamond.runtime.tasks.user_pipeline import EmbedAndHead, SplitModule
 
 # Settings for the numerical comparison of a module with its parts.
 NUM_EXAMPLES = 2

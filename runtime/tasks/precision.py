@@ -13,7 +13,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
+from diamond.compiler.parallelism.layers.precision import (
+    cast_floats,
+    round_to_bf16,
+    widen_to_fp32,
+)
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import Batch, Params, split_aux
 from diamond.runtime.models import FunctionalModule
@@ -108,9 +112,4 @@ def loss_in_bf16(fp32_loss: Callable[[Params, Batch], Any]) -> Callable[..., Any
 
 def widen_to_fp64(tree: Any) -> Any:
     """Casts the floating-point leaves to fp64."""
-
-    def cast(leaf: Any) -> Any:
-        is_float = jnp.issubdtype(leaf.dtype, jnp.floating)
-        return leaf.astype(jnp.float64) if is_float else leaf
-
-    return jax.tree.map(cast, tree)
+    return cast_floats(tree, jnp.float64)

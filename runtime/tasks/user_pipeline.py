@@ -6,7 +6,7 @@ stages and must not share parameters. `embed` and `head` are replicated on every
 so their weights may be tied. The `pipeline_checks` module verifies these conditions.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -17,6 +17,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     BlockOutput,
     PipelineParts,
+    drop_blocks,
 )
 from diamond.compiler.step.task import (
     Batch,
@@ -150,8 +151,3 @@ def make_stage_parts(
         return collect_metrics(apply_weight_factor(value, factor)), variables
 
     return PipelineParts(embed, block, head_loss)
-
-
-def drop_blocks(params: Mapping[str, Any]) -> Params:
-    """Returns the parameters of `embed` and `head`."""
-    return {name: tree for name, tree in params.items() if name != BLOCKS}

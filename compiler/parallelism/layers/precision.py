@@ -30,12 +30,14 @@ def round_to_bf16(tree: Any) -> Any:
         >>> {name: str(leaf.dtype) for name, leaf in round_to_bf16(x).items()}
         {'n': 'int32', 'w': 'bfloat16'}
     """
+    return cast_floats(tree, jnp.bfloat16)
 
-    def cast(leaf: Any) -> Any:
-        is_float = jnp.issubdtype(leaf.dtype, jnp.floating)
-        return leaf.astype(jnp.bfloat16) if is_float else leaf
 
-    return jax.tree.map(cast, tree)
+def cast_floats(tree: Any, dtype: jax.typing.DTypeLike) -> Any:
+    """Casts the floating-point leaves of a tree, and leaves the others alone."""
+    return jax.tree.map(
+        lambda x: x.astype(dtype) if jnp.issubdtype(x.dtype, jnp.floating) else x, tree
+    )
 
 
 def widen_to_fp32(x: jax.Array) -> jax.Array:

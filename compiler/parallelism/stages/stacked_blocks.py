@@ -7,7 +7,7 @@ several non-adjacent chunks of blocks, so the stack is ordered by stage rather t
 depth in the model.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -38,6 +38,11 @@ class PipelineParts(NamedTuple):
     embed: Callable[[Any, Any, Any], tuple[jax.Array, Any]]
     block: Callable[[Any, Any, jax.Array, Any], tuple[BlockOutput, Any]]
     head_loss: Callable[[Any, Any, jax.Array, Any], tuple[dict[str, Any], Any]]
+
+
+def drop_blocks(tree: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the entries outside the blocks, such as the embedding and the head."""
+    return {name: subtree for name, subtree in tree.items() if name != BLOCKS}
 
 
 def order_stacked_blocks(
