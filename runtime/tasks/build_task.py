@@ -4,6 +4,11 @@ A `Task` is the bundle of pure functions that the compiler distributes over devi
 `init`, the scalar training `loss`, `measure` (per-example evaluation metrics) and
 `report` (post-processing of their means). Built-in and user-defined models both pass
 through `build_task`.
+
+A task's `loss` and `measure` functions run the model in evaluation mode. Models with
+non-parameter variables (batch statistics, RNG state) need a second, stateful loss for
+training. It rebuilds the NNX module in the mode that its author configured, applies the
+same loss, and returns the updated variables along with the value.
 """
 
 import functools
@@ -13,14 +18,17 @@ from typing import Any
 import jax
 import optax
 
+from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.lookups import make_task_finder
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import (
+    EXAMPLE_INDICES,
     PREDICTED,
     Batch,
+    ModelVariables,
     Numbers,
     Params,
     Predictions,
@@ -43,6 +51,7 @@ from diamond.runtime.tasks.losses import (
     LossFn,
     apply_example_weights,
     make_example_losses,
+    make_model_loss,
     reduce_losses,
 )
 from diamond.runtime.tasks.metrics import (
@@ -53,7 +62,6 @@ from diamond.runtime.tasks.metrics import (
     measure_log_loss,
     report_means,
 )
-from diamond.runtime.tasks.model_variables import ShardFactory, add_model_variables
 from diamond.runtime.tasks.optimizers import (
     build_optimizer_for,
     check_mask,
@@ -67,6 +75,9 @@ from diamond.runtime.tasks.precision import (
     widen_to_fp64,
 )
 from diamond.runtime.tasks.user_measure import measure_values, report_values
+
+# Returns one device's shard of a model that is split over mesh axes, and its loss.
+ShardFactory = Callable[[ModelAxes], tuple[FunctionalModule, LossFn]]
 
 
 def build_task(
@@ -193,16 +204,18 @@ def _build_with_scheme_loss(
     # `report_means` derives the perplexity, whereas other metrics need all outputs.
     may_factor = are_logits and all(isinstance(m, Perplexity) for m in train.metrics)
 
-    def predict(params: Params, batch: Batch) -> Any:
+    def apply(
+        params: Params, batch: Batch, may_factor: bool = False
+    ) -> tuple[Any, dict[str, jax.Array]]:
         x = unflatten_batch(inputs, casts.batch(batch))
-        outputs, _ = apply_with_metrics(model, params, x)
-        return outputs
+        return apply_with_metrics(model, params, x, may_factor=may_factor)
+
+    def predict(params: Params, batch: Batch) -> Any:
+        return apply(params, batch)[0]
 
     def model_metrics(params: Params, batch: Batch) -> dict[str, jax.Array]:
         """Returns the statistics that the model itself reports."""
-        x = unflatten_batch(inputs, casts.batch(batch))
-        _, metrics = apply_with_metrics(model, params, x)
-        return metrics
+        return apply(params, batch)[1]
 
     def output_metrics(outputs: Any, batch: Batch) -> dict[str, jax.Array]:
         """Returns each example's loss, accuracy and, for `score`, its outputs."""
@@ -220,8 +233,7 @@ def _build_with_scheme_loss(
         return metrics | {name: value.astype(dtype) for name, value in extras.items()}
 
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
-        x = unflatten_batch(inputs, casts.batch(batch))
-        outputs, metrics = apply_with_metrics(model, params, x, may_factor=may_factor)
+        outputs, metrics = apply(params, batch, may_factor)
         return output_metrics(outputs, batch) | metrics
 
     def score(outputs: Any, batch: Any, mean_loss: float) -> dict[str, float]:
@@ -277,4 +289,66 @@ def _build_with_user_loss(
         dims=model.dims,
         module=model.merge,
         export=model.export,
+    )
+
+
+def add_model_variables(
+    task: Task,
+    train: Train,
+    model: FunctionalModule,
+    user_loss: LossFn | None,
+    make_shard: ShardFactory | None,
+    inputs: Template,
+) -> Task:
+    """Sets `task.variables`, if the model has variables other than parameters.
+
+    Args:
+        task: The stateless functions of the model.
+        train: Training settings, including the precision and whether batch statistics
+            are synchronized between replicas.
+        model: The unsharded model as pure functions.
+        user_loss: Override of `train.loss`, or None.
+        make_shard: Builds one device's shard of the model and its loss. If None, every
+            device runs `model`.
+        inputs: The arrays of a batch that the scheme's loss passes to the model.
+    """
+    full_fns = model.variables
+    if full_fns is None:
+        return task
+    casts = make_precision_casts(train.precision, is_user_loss=user_loss is not None)
+    full_loss = (
+        make_model_loss(train, inputs=inputs) if user_loss is None else user_loss
+    )
+
+    def make_loss(
+        statistics_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
+    ) -> Callable[[Params, Params, Batch], Any]:
+        """Builds the stateful loss. It pools statistics over `statistics_axes`."""
+        shard, loss = make_shard(axes) if make_shard else (model, full_loss)
+        shard_fns = shard.variables
+        assert shard_fns is not None
+
+        def training_loss(params: Params, variables: Params, batch: Batch) -> Any:
+            """Returns the loss in training mode and the updated variables."""
+            examples = dict(batch)
+            # Dropout is keyed by each example's index in the global batch, so that
+            # masks do not depend on how the batch is sharded.
+            example_indices = examples.pop(EXAMPLE_INDICES)
+            module = shard_fns.merge(
+                casts.params(params), variables, example_indices, statistics_axes
+            )
+            value = loss(module, casts.batch(examples))
+            # The value may be a pytree: a `Mean`, or a pair (loss, aux).
+            return jax.tree.map(casts.loss, value), shard_fns.read(module, variables)
+
+        return training_loss
+
+    return task._replace(
+        variables=ModelVariables(
+            widen_init(full_fns.init) if train.precision == "fp64" else full_fns.init,
+            make_loss,
+            full_fns.start_next_step,
+            full_fns.are_statistics,
+            has_local_statistics=train.statistics == "own",
+        )
     )
