@@ -34,6 +34,7 @@ from diamond.runtime.tasks.loss_probe import compute_loss_from_outputs, find_mod
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.metrics import format_metric_name
 from diamond.runtime.tasks.precision import widen_to_fp64
+from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.tasks.user_loss import count_batch_parts
 from diamond.runtime.tasks.user_measure import measure_values, report_values
 from diamond.runtime.tasks.user_metrics import CALLED, FORWARDED, PLAIN, Forward
@@ -175,7 +176,11 @@ def _choose_outputs(job: LossEvaluation, *, is_for_scheme: bool) -> str:
 
 
 def _trace_outputs(task: Task, job: LossEvaluation, kind: str) -> Any:
-    return user_metrics.trace_outputs(task, _make_forward(job, kind), job.shapes)
+    """Returns the shapes of the outputs, which must have a row per example."""
+    predict = user_metrics.make_predict(task, {kind: _make_forward(job, kind)}, "fp32")
+    outputs = jax.eval_shape(predict, trace_model_state(task), dict(job.shapes))[kind]
+    user_metrics.check_output_rows(outputs, next(iter(job.shapes.values())).shape[0])
+    return outputs
 
 
 def _count_output_bytes(task: Task, job: LossEvaluation) -> int | None:

@@ -26,7 +26,6 @@ from diamond.runtime.tasks.metrics import (
     list_metrics,
 )
 from diamond.runtime.tasks.precision import widen_to_fp64
-from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.tasks.user_measure import name_values
 
 # `(outputs, batch) -> number`, on NumPy arrays with a row per held-out example.
@@ -58,14 +57,6 @@ def make_predict(
         return {key: fn(make_module(params), batch) for key, fn in forwards.items()}
 
     return predict
-
-
-def trace_outputs(task: Task, forward: Forward, shapes: BatchShapes) -> Any:
-    """Returns the shapes of a function's outputs, which must have a row per example."""
-    predict = make_predict(task, {FORWARDED: forward}, "fp32")
-    outputs = jax.eval_shape(predict, trace_model_state(task), dict(shapes))[FORWARDED]
-    check_output_rows(outputs, next(iter(shapes.values())).shape[0])
-    return outputs
 
 
 def check_output_rows(outputs: Any, num_examples: int) -> None:
