@@ -15,10 +15,16 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_error
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.failures import DataError, Failure, PeerLostError
+from diamond.runtime.failures import (
+    DataError,
+    Failure,
+    InvalidSchemeError,
+    PeerLostError,
+)
 from diamond.runtime.processes.peer_failure import die_with_parent
 from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
 from diamond.runtime.system.libraries import explain_library_errors
+from diamond.runtime.system.plugin_errors import as_plugin_failure
 
 
 @click.command(hidden=True)
@@ -69,17 +75,22 @@ def member(
             train(job, WatchdogLink(link, patience) if patience else link)
         except ConnectionError:
             return PeerLostError.exit_code  # The coordinator ended the run or died.
-        except DataError as error:
-            # The text may quote a site's private rows, so it stays here. It is printed
-            # first, since the coordinator answers by ending this process.
-            print_error(str(error))
-            reason = f"a member could not read its data; {SEE_ITS_OUTPUT}"
-            link.send(
-                Message({"kind": "fail", "reason": reason, "code": error.exit_code})
-            )
-            return error.exit_code
-        except Failure as failure:
-            code = failure.exit_code
-            link.send(Message({"kind": "fail", "reason": str(failure), "code": code}))
+        except Exception as error:
+            failure: Exception | None = as_plugin_failure(error)
+            # After a plugin's `OSError`, a new member may fare better.
+            is_plugin = isinstance(failure, InvalidSchemeError)
+            failure = failure if is_plugin else error
+            if not isinstance(failure, Failure):
+                raise
+            reason, code = str(failure), failure.exit_code
+            if is_private := is_plugin or isinstance(failure, DataError):
+                # The text may quote a site's private rows, so it stays here. It is
+                # printed first, since the coordinator answers by ending this process.
+                print_error(reason)
+                subject = "run a plugin" if is_plugin else "read its data"
+                reason = f"a member could not {subject}; {SEE_ITS_OUTPUT}"
+            link.send(Message({"kind": "fail", "reason": reason, "code": code}))
+            if is_private:
+                return code
             raise
     return 0

@@ -150,10 +150,7 @@ def check_measurable(session: Session, target: Target) -> None:
         raise InvalidSchemeError(
             "no data is held out, so no quality can be measured: set `data.held_out`"
         )
-    shapes = session.data.example_shapes()
-    if session.passes:  # Its batches are sums, and only its evaluations see rows.
-        shapes = jax.eval_shape(dict, session.data.held_out())
-    names = list_metrics(session.task, shapes)
+    names = list_metrics(session.task, session.row_shapes)
     if target.metric not in names:
         raise InvalidSchemeError(
             f"evaluations report {join_words(names, 'and')}, not `{target.metric}`: "

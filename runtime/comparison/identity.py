@@ -6,7 +6,6 @@ nothing, so a comparison for another network trains nothing again.
 
 import hashlib
 import json
-import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import jax
 import numpy as np
 
 from diamond.runtime.checkpoints.identity import describe_run
+from diamond.runtime.system.plugin_errors import list_plugin_files
 from diamond.runtime.training.session import Session
 
 # A larger file is known by its size and time of change, as reading it takes too long.
@@ -79,16 +79,4 @@ def hash_files(paths: Iterable[Path]) -> str:
 def hash_plugins(files: Sequence[str]) -> str:
     """Returns a digest of plugins, and of the modules beside them that they import."""
     folders = {Path(file).resolve().parent for file in files}
-    paths = set()
-    for name, module in list(sys.modules.items()):
-        file = getattr(module, "__dict__", {}).get("__file__")
-        package = name.partition(".")[0]
-        if file and package not in ("diamond", "__main__") and folders:
-            path = Path(file).resolve()
-            if any(
-                path == folder / f"{package}.py"
-                or path.is_relative_to(folder / package)
-                for folder in folders
-            ):
-                paths.add(path)
-    return hash_files(sorted(paths))
+    return hash_files(sorted({Path(x).resolve() for x in list_plugin_files(folders)}))

@@ -110,6 +110,11 @@ def predict_examples(
             f"{examples.num_examples:,} rows; {fate}"
         )
     outputs, loss, class_names = predictor.predict(examples)
+    if count := max(map(_count_nan_rows, jax.tree.leaves(outputs)), default=0):
+        log(
+            f"{count:,} of {examples.num_examples:,} outputs are NaN: look for a "
+            "number beyond a table, or a missing value, in their examples"
+        )
     columns = {"files": np.array(examples.files)} if examples.files else {}
     columns |= {name: np.array(texts, str) for name, texts in examples.ids.items()}
     if isinstance(loss, BinaryCrossEntropy):
@@ -117,6 +122,10 @@ def predict_examples(
     if isinstance(loss, CrossEntropy):
         return columns | _decode_logits(outputs, np.array(class_names))
     return columns | {"predictions": outputs}
+
+
+def _count_nan_rows(array: Array) -> int:
+    return int((array != array).any(tuple(range(1, array.ndim))).sum())
 
 
 class ModulePredictor(NamedTuple):

@@ -56,7 +56,8 @@ class Subject(NamedTuple):
 
     def load(self, trial: Trial) -> Scheme:
         """Returns a trial's scheme, or raises a `SchemeError`."""
-        return load_source(self.source, (*self.overrides, *trial.overrides)).scheme
+        overrides = (*self.overrides, *trial.overrides)
+        return load_source(self.source, overrides, self.start.scheme.vary).scheme
 
 
 class Options(NamedTuple):

@@ -15,16 +15,14 @@ from diamond.runtime.failures import (
     DataError,
     Failure,
     InvalidSchemeError,
+    RunError,
+    SetupError,
     is_out_of_memory,
 )
 
 # The folders of the plugins that this process has imported.
 PLUGIN_FOLDERS: set[Path] = set()
 _OWN_FOLDER = str(Path(__file__).parents[2]) + os.sep
-
-
-class _PluginError(InvalidSchemeError):
-    """An exception of a plugin, whose message begins with the plugin's line."""
 
 
 def list_plugin_files(folders: Iterable[Path]) -> set[str]:
@@ -42,22 +40,29 @@ def list_plugin_files(folders: Iterable[Path]) -> set[str]:
     return files
 
 
-def as_plugin_failure(error: BaseException) -> InvalidSchemeError | None:
+def as_plugin_failure(error: BaseException) -> Failure | None:
     """Returns a failure that shows the line, if a plugin raised `error` or its cause.
+
+    It is an `InvalidSchemeError`, unless the plugin has met an `OSError`.
 
     Example:
         >>> as_plugin_failure(KeyError("from no plugin"))
     """
-    if isinstance(error, _PluginError):
-        return error
     is_worded = isinstance(error, Failure)
-    if is_worded and not isinstance(error, InvalidSchemeError | DataError):
+    # The training loop adds what it has saved to an error of the data.
+    is_of_data = isinstance(error, DataError) or isinstance(error.__cause__, DataError)
+    if is_worded and not (is_of_data or isinstance(error, InvalidSchemeError)):
         return None
     files = list_plugin_files(PLUGIN_FOLDERS)
     cause: BaseException | None = error
     reason, place = str(error) if is_worded else "", None
+    kind: type[Failure] = InvalidSchemeError
     # The outermost exception has the fullest message, and the innermost the origin.
     while isinstance(cause, Exception) and not is_out_of_memory(cause):
+        if isinstance(cause, OSError):
+            # No setting is to blame. What may pass gets a code that `launch` restarts.
+            may_pass = is_of_data or isinstance(cause, ConnectionError | TimeoutError)
+            kind = RunError if may_pass else SetupError
         if found := _find_plugin_line(cause, files):
             reason, place = reason or _describe(cause), found
         cause = cause.__cause__
@@ -66,13 +71,17 @@ def as_plugin_failure(error: BaseException) -> InvalidSchemeError | None:
     file, line = place
     name = file.removeprefix(f"{Path.cwd()}{os.sep}")
     code = linecache.getline(file, line).strip()
-    return _PluginError(f"--plugin {name}:{line}: {reason}\n  {line} | {code}")
+    return kind(f"--plugin {name}:{line}: {reason}\n  {line} | {code}")
 
 
 def _find_plugin_line(error: Exception, files: set[str]) -> tuple[str, int] | None:
     """Returns the innermost line in `files` that is to blame for `error`, if any."""
     frames = traceback.walk_tb(error.__traceback__)
-    places = [(frame.f_code.co_filename, line) for frame, line in frames]
+    # A name that a module lacks is the mistake of whoever asked for it.
+    asked = ("__getattr__", "import_moved") if type(error) is AttributeError else ()
+    places = [
+        (f.f_code.co_filename, n) for f, n in frames if f.f_code.co_name not in asked
+    ]
     # JAX keeps only the text of the traceback of a callback from a compiled program.
     quoted = re.findall(r'File "(.+)", line (\d+)', str(error))
     places += [(file, int(line)) for file, line in quoted]

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import subprocess
 import sys
 from pathlib import Path
 
@@ -180,6 +181,7 @@ def plant(folder, anchor, statement):
         ("return self.out", "x.reshape(5, 7)", "cannot reshape"),
         ("return jnp.mean", "batch['z']", "KeyError: 'z'"),
         ("x = np.random", "import json; json.loads('')", "Expecting value"),
+        ("x = np.random", "diamond.datset", "no attribute `datset`"),
         # click takes this type for Ctrl-D.
         ("x = np.random", "raise EOFError('empty')", "EOFError: empty"),
         ("x = np.random", "diamond.dataset({}, batch=8)", ""),
@@ -251,3 +253,67 @@ def test_an_exception_during_training_is_shown_with_its_line(
     code, _, err = call("run", "own.diamond", "--plugin", "words.py")
     line = text[: text.index(culprit)].count("\n") + 1
     assert code == 1 and f"--plugin words.py:{line}: " in err and reason in err
+
+
+MIDWAY = """
+@diamond.data
+def midway():
+    x = np.ones((8, 2), np.float32)
+
+    def batch_at(step):
+        if step == 6:
+            raise {error}
+        return {{"x": x, "y": x[:, 0]}}
+
+    return diamond.dataset(batch_at, held_out=batch_at(0))
+
+
+class Rows:
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, number):
+        raise {error}
+
+
+@diamond.data
+def rows():
+    return diamond.dataset(Rows(), batch=8)
+"""
+
+
+def write_failing_data(folder, data, error):
+    (folder / "words.py").write_text(WORDS + MIDWAY.format(error=error))
+    text = SCHEME.replace("noise", data).replace("steps = 4", "steps = 9")
+    (folder / "own.diamond").write_text(text)
+
+
+def test_a_file_that_a_plugin_cannot_read_is_no_fault_of_the_scheme(call, folder):
+    write_failing_data(folder, "rows", "OSError(5, 'Input/output error')")
+    code, _, err = call("run", "own.diamond", "--plugin", "words.py")
+    assert code == 2 and "Input/output error" in err and "--plugin words.py:" in err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "code"), [("FileNotFoundError", 2), ("TimeoutError", 3)]
+)
+def test_an_outage_in_a_plugin_ends_a_sweep_and_fails_no_trial(
+    call, folder, error, code
+):
+    write_failing_data(folder, "midway", error)
+    options = "--plugin", "words.py", "--set", "vary.model.width=[2, 3]"
+    actual, _, err = call("sweep", "own.diamond", *options)
+    assert actual == code and "--plugin words.py:" in err
+    [journal] = folder.glob("runs/sweeps/*/journal.jsonl")
+    assert "paused" in journal.read_text() and "failed" not in journal.read_text()
+
+
+@pytest.mark.slow
+def test_actors_are_not_restarted_for_an_exception_of_a_plugin(folder):
+    write_failing_data(folder, "midway", "KeyError('gone')")
+    arguments = "launch own.diamond --plugin words.py --engine actors --hosts 2"
+    command = [sys.executable, "-m", "diamond.runtime.cli", *arguments.split()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 1, done.stderr
+    assert "--plugin words.py:" in done.stderr and "lost" not in done.stderr

@@ -69,8 +69,7 @@ class RoundMember:
     def __init__(
         self, duties: Duties, island: Island, link: Link, session: Session
     ) -> None:
-        backend = _RoundEngine(MeshEngine(island.program, session.data), self._step)
-        self._engine = wrap_engine(session, backend)
+        self._session, self._backend = session, MeshEngine(island.program, session.data)
         self._duties, self._island, self._link = duties, island, link
         self._axis = island.program.plan.axes[0]
 
@@ -124,12 +123,16 @@ class RoundMember:
 
     def _train_round(self, instruction: Instruction) -> None:
         """Takes one step per assigned batch shard, and reports the losses."""
+        # Kept in an attribute, it would form a cycle that holds the state after `run`.
+        engine = wrap_engine(self._session, _RoundEngine(self._backend, self._step))
         metrics = self._take_lead(instruction)
         ids = instruction.shard_ids
         with Prefetcher(
             lambda i: self._duties.read_shard(ids[i]), len(metrics), len(ids)
         ) as batches:
-            metrics += [self._take_step(batch) for batch in batches]
+            for batch in batches:
+                self._state, outputs = engine.step(self._state, batch)
+                metrics.append(outputs)
 
         # A late member has joined a later round by now, so reread the instruction.
         start = self._instruction.step
@@ -139,7 +142,7 @@ class RoundMember:
         frozen = self._island.program.executables.frozen
         replica = export_replica(self._state, frozen) if sends_replica else []
         header: dict[str, object] = {"kind": "done", "losses": losses}
-        if (is_done := self._engine.is_done(self._state)) is not None:
+        if (is_done := engine.is_done(self._state)) is not None:
             header[CONVERGED] = is_done
         self._link.send(Message(header, replica))
         self._ahead.end_round(self._state, self._instruction.group)
@@ -156,10 +159,6 @@ class RoundMember:
         optimizer = set_schedule_step(self._state.optimizer, instruction.step)
         self._state = self._state._replace(optimizer=optimizer)
         return []
-
-    def _take_step(self, batch: Batch) -> Outputs:
-        self._state, metrics = self._engine.step(self._state, batch)
-        return metrics
 
     def _step(self, state: State, batch: Batch) -> tuple[State, Metrics]:
         pending = self._island.begin_step(state, batch, self._instruction.rank)

@@ -2,6 +2,7 @@
 
 import functools
 
+import jax
 import numpy as np
 import pytest
 from flax import nnx
@@ -22,7 +23,7 @@ class Rater(nnx.Module):
 
 @pytest.mark.fast_cases("device")
 @pytest.mark.parametrize("store", ["device", "host"])
-def test_a_row_beyond_the_table_is_named(tmp_path, monkeypatch, store):
+def test_a_row_beyond_the_table_is_named(tmp_path, monkeypatch, capsys, store):
     text = f"""
         train {{ steps = 1; optimizer = sgd(lr = 0.1) }}
         mesh {{ host = 1 }}
@@ -40,3 +41,6 @@ def test_a_row_beyond_the_table_is_named(tmp_path, monkeypatch, store):
             apply(x)
     with pytest.raises(DataError, match="row -11 of `users/embedding`"):
         apply({"x": x}, forward=lambda model, batch: model(batch["x"]))
+    # The check cannot follow a look-up under `vmap`.
+    apply({"x": x}, forward=lambda m, b: jax.vmap(m)(b["x"][:, None])[:, 0])
+    assert "1 of 4 outputs are NaN" in capsys.readouterr().err
