@@ -1,7 +1,7 @@
 """A *trial*: one training of a scheme, with one value for each line of its `vary`."""
 
+import contextlib
 import math
-import re
 from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any, get_args
@@ -9,10 +9,6 @@ from typing import Any, get_args
 from diamond.dsl.syntax.tree_builder import parse_number
 from diamond.dsl.vocabulary.units import QUANTITY_BY_UNIT, UNITS
 from diamond.runtime.training.trial import Status
-
-_NUMBER = re.compile(
-    rf"(-?[\d_.]+(?:[eE][-+]?\d+)?[kMGT]??) *({'|'.join(QUANTITY_BY_UNIT)})?", re.ASCII
-)
 
 
 @dataclass
@@ -50,10 +46,10 @@ class Trial:
         """Those of its values that are numbers, in base units: `5 %` is 0.05."""
         numbers = {}
         for path, text in self.values.items():
-            if match := _NUMBER.fullmatch(text):
-                unit = match[2]
+            digits, _, unit = text.partition(" ")
+            with contextlib.suppress(ValueError, KeyError):  # such as a term
+                number = parse_number(digits)
                 factor = UNITS[QUANTITY_BY_UNIT[unit]][unit] if unit else 1
-                number = parse_number(match[1])
                 exact = Fraction(str(number)) * factor
                 numbers[path] = number if factor == 1 else float(exact)
         return numbers

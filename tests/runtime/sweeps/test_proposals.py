@@ -84,3 +84,18 @@ def test_a_damaged_record_is_no_trial():
     assert read_trial(record, {"a.b"}) == trial
     for damage in ({"value": None}, {"status": "done"}, {"points": 3}, {"values": {}}):
         assert read_trial(record | damage, {"a.b"}) is None
+
+
+def test_numbers_are_in_base_units():
+    texts = (
+        "55 %",
+        "2k",
+        "3e-4",
+        "8 steps",
+        "int8",
+        "topk(density = 1 %)",
+        '"1"',
+        "inf",
+    )
+    numbers = Trial(1, {text: text for text in texts}).numbers
+    assert numbers == {"55 %": 0.55, "2k": 2000, "3e-4": 0.0003, "8 steps": 8}
