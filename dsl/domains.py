@@ -15,11 +15,7 @@ from diamond.dsl.check.messages import check_unique, describe_value
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.override_paths import (
-    collect_constants,
-    resolve_constant,
-    suggest_path,
-)
+from diamond.dsl.override_paths import collect_constants, resolve_constant, suggest_path
 from diamond.dsl.overrides import set_path, split_path
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node

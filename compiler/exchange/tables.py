@@ -66,9 +66,7 @@ from diamond.compiler.exchange.payloads.uncompressed import (
     find_uncompressed,
     skip_vectors,
 )
-from diamond.compiler.exchange.staleness import (
-    make_delay_distribution,
-)
+from diamond.compiler.exchange.staleness import make_delay_distribution
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.random_bits import Stream
 from diamond.dsl import vocabulary

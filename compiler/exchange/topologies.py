@@ -150,10 +150,7 @@ def _make_chain(num_members: int) -> tuple[Mixing, ...]:
     weights = [1 / (1 + degree) for degree in degrees]
     rightward = tuple((j, j + 1) for j in range(num_members - 1))
     leftward = tuple((j + 1, j) for j in range(num_members - 1))
-    hops = (
-        Hop((0.0, *weights[:-1]), rightward),
-        Hop((*weights[1:], 0.0), leftward),
-    )
+    hops = (Hop((0.0, *weights[:-1]), rightward), Hop((*weights[1:], 0.0), leftward))
     return (Mixing(tuple(weights), hops),)
 
 

@@ -25,10 +25,7 @@ from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
-from diamond.compiler.step.clipping import (
-    clip_by_global_norm,
-    find_param_sharding_axes,
-)
+from diamond.compiler.step.clipping import clip_by_global_norm, find_param_sharding_axes
 from diamond.compiler.step.context import make_sharded_model
 from diamond.compiler.step.task import Task
 from diamond.compiler.step.xla_partition import find_partition

@@ -22,10 +22,7 @@ from diamond.compiler.compat import (
     unwrap_jaxpr,
 )
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
-from diamond.compiler.plan import (
-    Plan,
-    Work,
-)
+from diamond.compiler.plan import Plan, Work
 from diamond.compiler.plan.plan import (
     DueExchanges,
     find_due_exchanges,

@@ -25,15 +25,8 @@ from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.batches import put_global_array
-from diamond.compiler.program.executables import (
-    Executables,
-    add_shardings,
-)
-from diamond.compiler.program.split_step import (
-    Means,
-    SplitStep,
-    select_overlappable,
-)
+from diamond.compiler.program.executables import Executables, add_shardings
+from diamond.compiler.program.split_step import Means, SplitStep, select_overlappable
 from diamond.compiler.step.member_step import select_exchanges
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Task

@@ -26,10 +26,7 @@ from diamond.compiler.step.bound_exchanges import (
     BoundExchange,
     bind_exchanges,
 )
-from diamond.compiler.step.clipping import (
-    find_param_sharding_axes,
-    with_clipping,
-)
+from diamond.compiler.step.clipping import find_param_sharding_axes, with_clipping
 from diamond.compiler.step.frozen import FrozenLeaves, find_frozen_leaves
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import (

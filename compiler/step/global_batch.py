@@ -40,12 +40,7 @@ from diamond.compiler.step.accumulation import (
 )
 from diamond.compiler.step.local_loss import Loss
 from diamond.compiler.step.model_variables import Variables, is_float
-from diamond.compiler.step.task import (
-    Batch,
-    BatchShapes,
-    Params,
-    override_gather,
-)
+from diamond.compiler.step.task import Batch, BatchShapes, Params, override_gather
 
 EXAMPLES_SCOPE = "examples"  # suffix of the named scope of the gathers
 _COTANGENT = "diamond.gradient"  # prefix of the batch keys of cached cotangents

@@ -29,10 +29,7 @@ from diamond.compiler.step.member_step import (
     run_step,
     start_agreements,
 )
-from diamond.compiler.step.model_variables import (
-    Variables,
-    get_variables_init,
-)
+from diamond.compiler.step.model_variables import Variables, get_variables_init
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Metrics, Params, trace_init
 from diamond.compiler.step.xla_partition import XlaPartition

@@ -35,9 +35,7 @@ from diamond.compiler.parallelism.pipeline import (
 )
 from diamond.compiler.parallelism.rows import ROUTES, make_row_group, split_routes
 from diamond.compiler.parallelism.zero import make_zero_group
-from diamond.compiler.parallelism.zero_compressed import (
-    make_compressed_reduce_scatter,
-)
+from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
 from diamond.compiler.parallelism.zero_gather import ZeroGather, are_blocks_alike
 from diamond.compiler.plan import (
     MeshAxis,

@@ -12,13 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.check.auto import report_auto
-from diamond.dsl.check.context import (
-    INVALID,
-    Context,
-    Owner,
-    SchemePath,
-    Target,
-)
+from diamond.dsl.check.context import INVALID, Context, Owner, SchemePath, Target
 from diamond.dsl.check.include import apply_preset_defaults
 from diamond.dsl.check.messages import check_unique
 from diamond.dsl.check.suggestions import suggest_owner

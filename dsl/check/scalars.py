@@ -9,10 +9,7 @@ of the value.
 import dataclasses
 
 from diamond.dsl.check.context import Context, Invalid, Target
-from diamond.dsl.check.messages import (
-    report_early_use,
-    report_type_mismatch,
-)
+from diamond.dsl.check.messages import report_early_use, report_type_mismatch
 from diamond.dsl.check.suggestions import suggest_clause, suggest_without_quotes
 from diamond.dsl.deprecated import was_term_value
 from diamond.dsl.diagnostics.wording import did_you_mean

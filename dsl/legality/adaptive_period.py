@@ -14,11 +14,7 @@ from diamond.dsl.legality.finding import (
     SchemePath,
     suggest_multiple,
 )
-from diamond.dsl.legality.timeline import (
-    ClausePhase,
-    iter_nested_segments,
-    iter_phases,
-)
+from diamond.dsl.legality.timeline import ClausePhase, iter_nested_segments, iter_phases
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import Gradiveq
 from diamond.dsl.vocabulary.consistency import ByLoss, ByRate, Local, Scaffold

@@ -10,13 +10,7 @@ from pathlib import PurePath
 
 from diamond.dsl.diagnostics.source import is_url
 from diamond.dsl.legality.finding import Finding, warn_no_effect
-from diamond.dsl.vocabulary.data import (
-    Arrays,
-    Data,
-    Table,
-    Text,
-    get_path_arguments,
-)
+from diamond.dsl.vocabulary.data import Arrays, Data, Table, Text, get_path_arguments
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme

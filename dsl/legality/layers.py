@@ -10,15 +10,8 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.dsl.legality.finding import (
-    Finding,
-    PathLabel,
-    format_names,
-)
-from diamond.dsl.legality.timeline import (
-    iter_phases,
-    iter_zero_codecs,
-)
+from diamond.dsl.legality.finding import Finding, PathLabel, format_names
+from diamond.dsl.legality.timeline import iter_phases, iter_zero_codecs
 from diamond.dsl.vocabulary.compression import Compression
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.models import (

@@ -9,15 +9,8 @@ exactly equal.
 from collections.abc import Iterator
 
 from diamond.dsl.legality.arguments import compute_max_delay
-from diamond.dsl.legality.finding import (
-    RUN_LENGTH_LABEL,
-    Finding,
-)
-from diamond.dsl.legality.timeline import (
-    ClausePhase,
-    iter_phases,
-    iter_segments,
-)
+from diamond.dsl.legality.finding import RUN_LENGTH_LABEL, Finding
+from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_segments
 from diamond.dsl.vocabulary.compression import NoCompression, TileTopK
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.phases import Auto

@@ -13,12 +13,7 @@ from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.roles import has_ensemble
 from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Scheme
-from diamond.dsl.vocabulary.sums import (
-    Components,
-    Factors,
-    KMeans,
-    learns_by_sums,
-)
+from diamond.dsl.vocabulary.sums import Components, Factors, KMeans, learns_by_sums
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 

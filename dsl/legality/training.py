@@ -18,11 +18,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.legality.timeline import (
-    ClausePhase,
-    iter_phases,
-    iter_segments,
-)
+from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
 from diamond.dsl.vocabulary.optax.check_call import check_call

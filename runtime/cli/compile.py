@@ -35,7 +35,7 @@ NODE_NAMES = {
     epilog=options.format_examples(
         "diamondc compile my.diamond --emit scheme --set train.steps=100",
         "diamondc compile my.diamond --emit hlo > my.hlo",
-    ),
+    )
 )
 @options.scheme_file
 @click.option(

@@ -131,10 +131,7 @@ site = click.option(
 )
 
 runs = click.argument(
-    "runs",
-    nargs=-1,
-    metavar="[RUN]...",
-    type=LocalPath(file_okay=False),
+    "runs", nargs=-1, metavar="[RUN]...", type=LocalPath(file_okay=False)
 )
 
 scheme_file = click.argument("file", type=click.Path())

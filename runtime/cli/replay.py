@@ -25,7 +25,7 @@ TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
 @click.command(
     epilog=options.format_examples(
         "diamondc replay runs/sites", "diamondc replay runs/sites --engine reference"
-    ),
+    )
 )
 @click.argument("run", type=options.LocalPath(exists=True, file_okay=False))
 @click.option(

@@ -37,12 +37,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
-from diamond.runtime.data.dataset import (
-    EXAMPLE_WEIGHT,
-    Dataset,
-    concat_batches,
-    no_log,
-)
+from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Dataset, concat_batches, no_log
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
 from diamond.runtime.data.sampling import Integers, make_fast_permutation

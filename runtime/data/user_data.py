@@ -17,12 +17,7 @@ from diamond.compiler.program.evaluation import check_example_shapes
 from diamond.compiler.step.batch_tree import Template, flatten_batch, make_template
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.dataset import (
-    CONTENTS_KEY,
-    Batch,
-    Fingerprint,
-    select_rows,
-)
+from diamond.runtime.data.dataset import CONTENTS_KEY, Batch, Fingerprint, select_rows
 from diamond.runtime.data.sampling import make_permutation, split_held_out
 from diamond.runtime.data.user_arrays import (
     FORMS,

@@ -98,12 +98,7 @@ def _is_example_array(node: Any) -> bool:
     return hasattr(node, "__array__") or list_children(node) is None
 
 
-def open_rows(
-    source: Any,
-    template: Template,
-    forms: Forms,
-    subject: str,
-) -> Rows:
+def open_rows(source: Any, template: Template, forms: Forms, subject: str) -> Rows:
     """Opens a tree of arrays or a map-style dataset.
 
     Args:

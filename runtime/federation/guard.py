@@ -173,8 +173,7 @@ class GuardedLink:
         if given.sends_state:
             is_common = replicas_agree_after(study.session.scheme, step)
             require(
-                is_common or self._allows_replicas,
-                "this site's uncompressed state",
+                is_common or self._allows_replicas, "this site's uncompressed state"
             )
         if given.sends_replica:
             require(

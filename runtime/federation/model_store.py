@@ -9,10 +9,7 @@ from diamond.compiler.step.state import State
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import Array
-from diamond.runtime.islands.rounds.state_transfer import (
-    export_replica,
-    import_replica,
-)
+from diamond.runtime.islands.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.run_store import open_store
 from diamond.runtime.training.skipped_batches import NonFiniteError

@@ -16,10 +16,7 @@ from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.rounds.protocol import Instruction
-from diamond.runtime.islands.rounds.state_transfer import (
-    import_replica,
-    replace_arrays,
-)
+from diamond.runtime.islands.rounds.state_transfer import import_replica, replace_arrays
 from diamond.runtime.training.metrics import format_metrics
 from diamond.runtime.training.site_metrics import average_sums, make_site_measure
 

@@ -72,10 +72,7 @@ def format_report(search: Search, rows: Sequence[Row]) -> str:
         lines.append(f"  steps of the first: {best.penalty.basis}")
     lines += _describe_shared_link(best.plan)
     reasons = [
-        (
-            describe_values([x.decision], x.option)[0],
-            explain_loss(search, x),
-        )
+        (describe_values([x.decision], x.option)[0], explain_loss(search, x))
         for x in list_obvious(search, best)
     ]
     if reasons:

@@ -38,7 +38,7 @@ def describe_statistics(
         'the number of classes'
     """
     lines = [
-        "the numbers of training and held-out examples, and the shape of an example",
+        "the numbers of training and held-out examples, and the shape of an example"
     ]
     if has_digests:
         lines.append(

@@ -6,11 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.diagnostics.wording import (
-    format_count,
-    format_seconds,
-    format_table,
-)
+from diamond.dsl.diagnostics.wording import format_count, format_seconds, format_table
 from diamond.dsl.vocabulary.vary import Range
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.trial import Trial

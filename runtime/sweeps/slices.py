@@ -12,9 +12,7 @@ from collections.abc import Callable, Iterator
 from diamond.runtime.comparison.identity import hash_held_out
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.failures import (
-    RunInterruptedError,
-)
+from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.training.run import run_session

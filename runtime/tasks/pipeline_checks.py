@@ -75,10 +75,7 @@ def describe_parts(module: Any) -> ModuleParts:
         if id(param) not in path_by_id
     ]
     return ModuleParts(
-        name,
-        blocks=tuple(blocks),
-        tied_paths=tuple(shared),
-        stray_paths=tuple(outside),
+        name, blocks=tuple(blocks), tied_paths=tuple(shared), stray_paths=tuple(outside)
     )
 
 

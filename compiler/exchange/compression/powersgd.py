@@ -31,12 +31,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.exchange.contract import (
-    Compressor,
-    Leaves,
-    Shape,
-    map_with_index,
-)
+from diamond.compiler.exchange.contract import Compressor, Leaves, Shape, map_with_index
 from diamond.compiler.exchange.payloads.low_rank import (
     gram_schmidt,
     matmul,
