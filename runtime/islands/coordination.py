@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Transport
 
 # Time from the first ready member until a run may start with some ranks unfilled.
 STARTUP_GRACE_SECONDS = 60.0
@@ -68,7 +67,7 @@ class CoordinatorInput(NamedTuple):
 
 def deliver_input(
     coordinator: Coordinator,
-    transport: Transport,
+    send: Callable[[int, Message], None],
     event: CoordinatorInput,
     message: Message | None,
 ) -> None:
@@ -85,4 +84,4 @@ def deliver_input(
     else:
         replies = coordinator.tick(event.now)
     for member, reply in replies:
-        transport.send(member, reply)
+        send(member, reply)

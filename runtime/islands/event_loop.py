@@ -65,7 +65,7 @@ def run_event_loop(
         num_bytes = sum(array.nbytes for array in message.arrays) if message else 0
         event = CoordinatorInput(transport.now(), kind, member, num_bytes)
         log_event("heard", **event._asdict())
-        deliver_input(coordinator, transport, event, message)
+        deliver_input(coordinator, transport.send, event, message)
 
     pool = _MemberPool(transport, num_members, max_restarts, coordinator.step)
     is_stopping = False

@@ -10,6 +10,8 @@ two independent ways:
   implementation that shares no code with the coordinator.
 """
 
+import contextlib
+import functools
 import tempfile
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
@@ -31,13 +33,12 @@ from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.roles import make_coordinator
 from diamond.runtime.islands.transports.interface import Link
-from diamond.runtime.islands.transports.threads import ThreadTransport
+from diamond.runtime.islands.transports.threads import MemberThread
 from diamond.runtime.reference.replay.rounds import RoundsReplay
 from diamond.runtime.reference.replay.server import ServerReplay
 from diamond.runtime.storage.run_layout import RunDirectory
 
 Events = Sequence[dict[str, Any]]
-MESSAGE_TIMEOUT_SECONDS = 60.0  # simulated time to wait for a logged message
 
 
 class Deviation(NamedTuple):
@@ -118,44 +119,41 @@ def replay_compiled(
             log_event=lambda event, **fields: None,
         )
         # Only one thread runs at a time, so members can share devices.
-        with ThreadTransport(lambda _, link: train(rerun, link), seed=0) as transport:
-            _feed_inputs(coordinator, transport, _filter_events(events, "heard"))
+        inputs = _filter_events(events, "heard")
+        _feed_inputs(coordinator, functools.partial(train, rerun), inputs)
         saved = _load_final_checkpoint(job, events)
         replayed = _load_final_checkpoint(rerun, events)
     return [name for name in saved if saved[name].tobytes() != replayed[name].tobytes()]
 
 
 def _feed_inputs(
-    coordinator: Coordinator, transport: ThreadTransport, inputs: Events
+    coordinator: Coordinator, train: Callable[[Link], None], inputs: Events
 ) -> None:
     """Delivers logged inputs in order, starting and killing members to match."""
-    # Messages arrive in a different order than in the original run, so they are
-    # buffered by (sender, kind) until the log calls for them.
+    threads: dict[int, MemberThread] = {}
+    # Messages are sent in a different order than they arrived in the original run, so
+    # they are buffered by (sender, kind) until the log calls for them.
     buffered: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
 
-    def wait_for_message(member: int, kind: str) -> Message:
-        while not buffered[member, kind]:
-            match transport.receive(MESSAGE_TIMEOUT_SECONDS):
-                case sender, Message() as message:
-                    buffered[sender, message.kind].append(message)
-                case None:
-                    raise RunError(
-                        f"timed out waiting for `{kind}` from member {member}"
-                    )
-        return buffered[member, kind].popleft()
+    def send(member: int, message: Message | None) -> None:
+        for reply in threads[member].take_turn(message):
+            buffered[member, reply.kind].append(reply)
 
-    started: set[int] = set()
-    for fields in inputs:
-        event = CoordinatorInput(*(fields[key] for key in CoordinatorInput._fields))
-        if event.member != NO_MEMBER and event.member not in started:
-            started.add(event.member)
-            transport.start(event.member)
-        message = None
-        if event.kind == LOST:
-            transport.kill(event.member)
-        elif event.member != NO_MEMBER:
-            message = wait_for_message(event.member, event.kind)
-        deliver_input(coordinator, transport, event, message)
+    with contextlib.ExitStack() as stack:
+        for fields in inputs:
+            event = CoordinatorInput(*(fields[key] for key in CoordinatorInput._fields))
+            member, message = event.member, None
+            if member != NO_MEMBER and member not in threads:
+                threads[member] = MemberThread(train)
+                send(member, None)
+                stack.callback(threads[member].disconnect)
+            if event.kind == LOST:
+                threads[member].disconnect()
+            elif member != NO_MEMBER:
+                if not buffered[member, event.kind]:
+                    raise RunError(f"member {member} has not sent `{event.kind}`")
+                message = buffered[member, event.kind].popleft()
+            deliver_input(coordinator, send, event, message)
 
 
 def replay_reference(job: Job, events: Events) -> Deviation:

@@ -17,7 +17,7 @@ from diamond.runtime.islands.replay import replay_compiled, replay_reference
 from diamond.runtime.islands.roles import compile_member, make_coordinator
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.session import open_session
-from tests.helpers.mortal_threads import MortalThreads
+from tests.helpers.threads import MortalThreads
 
 STEPS, BOUND = 16, 1e-10
 ADAM = "adamw(lr = warmup_cosine(peak = 1e-2, warmup = 3 steps))"

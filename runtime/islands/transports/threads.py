@@ -1,167 +1,67 @@
-"""A transport that runs members as threads of this process, for tests and replays.
+"""Runs a member as a thread of this process, in turns with whoever drives it.
 
-A member is a function that talks to the coordinator through a `Link`. The transport is
-a deterministic discrete-event simulation in which only one thread runs at a time. A
-member that is started or sent a message runs until it blocks in `receive`. The messages
-it sends meanwhile get pseudo-random arrival times, so a seed determines the whole run.
+A member is a function that talks to the coordinator through a `Link`. One that is
+started or sent a message runs until it blocks in `receive`. So only one thread runs at
+a time, and a replay is deterministic.
 """
 
 import contextlib
-import heapq
-import itertools
 import queue
-import random
 import threading
-from collections.abc import Callable, Mapping
-from typing import NamedTuple, Self
+from collections.abc import Callable
 
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Delivery, Link, LossReason
-
-DEFAULT_DELAY_SECONDS = 0.1  # mean simulated time per message
-DEADLOCK_SECONDS = 3600.0  # simulated idle time after which the run counts as stuck
-KILLED, EXITED = "was killed", "exited"  # reasons for a loss
+from diamond.runtime.islands.transports.interface import Link
 
 
-class _Arrival(NamedTuple):
-    """A message or a loss on its way to the coordinator, ordered by arrival time."""
+class MemberThread(threading.Thread):
+    """Runs a member's main function, and is its `Link`.
 
-    time: float
-    serial: int  # breaks ties
-    member: int
-    content: Message | LossReason
-
-
-class _MemberThread(threading.Thread):
-    """Runs a member's main function, and is its `Link`."""
-
-    def __init__(
-        self, member: int, main: Callable[[int, Link], None], seed: int
-    ) -> None:
-        super().__init__(daemon=True, name=f"member {member}")
-        self._member, self._main = member, main
-        # One generator per member keeps its delays independent of other members.
-        self.rng = random.Random(f"{seed} {member}")
-        self.last_arrival_time = 0.0  # of its latest message
-        self.inbox = queue.Queue[Message | None]()  # None disconnects the member
-        self.outbox = queue.Queue[Message | LossReason | None]()  # None ends its turn
-
-    def run(self) -> None:
-        try:
-            with contextlib.suppress(ConnectionError):
-                self._main(self._member, self)
-        finally:
-            # Queue the exit like a message, so that it cannot overtake one.
-            self.outbox.put(EXITED)
-            self.outbox.put(None)
-
-    def send(self, message: Message) -> None:
-        self.outbox.put(message)
-
-    def receive(self) -> Message:
-        self.outbox.put(None)
-        message = self.inbox.get()
-        if message is None:
-            raise ConnectionError("the coordinator is gone")
-        return message
-
-
-class ThreadTransport:
-    """A `Transport` whose members are threads. Leaving the `with` block ends them.
-
-    Args:
-        run: A member's main function, called with its id and its link. It must not
-            share the link with other threads.
-        seed: Seed of the simulated delays.
-        delays: Mean simulated seconds per message, by member id (default
-            `DEFAULT_DELAY_SECONDS`). Each delay is uniform within 50% of the mean.
+    Attributes:
+        has_ended: Whether the function has returned or raised.
 
     Example:
-        >>> def greet(member, link):
-        ...     link.send(Message({"kind": "greet"}))
-        >>> with ThreadTransport(greet, seed=0, delays={0: 600.0}) as transport:
-        ...     transport.start(0)
-        ...     transport.receive(60.0), transport.now(), transport.receive(900.0)
-        (None, 60.0, (0, Message(header={'kind': 'greet'}, arrays=())))
+        >>> MemberThread(lambda link: link.send(Message({"kind": "greet"}))).take_turn()
+        [Message(header={'kind': 'greet'}, arrays=())]
     """
 
-    def __init__(
-        self,
-        run: Callable[[int, Link], None],
-        *,
-        seed: int,
-        delays: Mapping[int, float] | None = None,
-    ) -> None:
-        self._run, self._seed, self._delays = run, seed, delays or {}
-        self._threads: dict[int, _MemberThread] = {}  # of members that have not ended
-        self._arrivals: list[_Arrival] = []  # a heap
-        self._serials = itertools.count()
-        self._time = self._last_arrival_time = 0.0
+    def __init__(self, main: Callable[[Link], None]) -> None:
+        super().__init__(daemon=True, name="member")
+        self._main, self.has_ended = main, False
+        self._inbox = queue.Queue[Message | None]()  # None disconnects the member
+        self._outbox = queue.Queue[Message | None]()  # None ends its turn
 
-    def __enter__(self) -> Self:
-        return self
+    def take_turn(self, message: Message | None = None) -> list[Message]:
+        """Starts the member or gives it a message, and returns what it then sends."""
+        if self.has_ended:
+            return []
+        if message is None:
+            self.start()
+        else:
+            self._inbox.put(message)
+        return list(iter(self._outbox.get, None))
 
-    def __exit__(self, *exception: object) -> None:
-        for member in list(self._threads):
-            self._disconnect(member)
+    def disconnect(self) -> None:
+        """Ends the member by making its link raise `ConnectionError`."""
+        self._inbox.put(None)
+        self.join()
 
-    def start(self, member: int) -> None:
-        """Starts a member's thread, and runs it until it blocks."""
-        self._threads[member] = _MemberThread(member, self._run, self._seed)
-        self._threads[member].start()
-        self._run_turn(member)
+    def run(self) -> None:
+        """Runs in the new thread."""
+        try:
+            with contextlib.suppress(ConnectionError):
+                self._main(self)
+        finally:
+            self.has_ended = True
+            self._outbox.put(None)
 
-    def send(self, member: int, message: Message) -> None:
-        """Delivers a message without delay, unless the member has ended."""
-        if member in self._threads:
-            self._threads[member].inbox.put(message)
-            self._run_turn(member)
+    def send(self, message: Message) -> None:
+        """Adds a message to those of this turn."""
+        self._outbox.put(message)
 
-    def receive(self, timeout: float) -> Delivery | None:
-        """Advances time to the next arrival and returns it, or None on a timeout."""
-        deadline = self._time + max(timeout, 0.0)
-        if self._arrivals and self._arrivals[0].time <= deadline:
-            arrival = heapq.heappop(self._arrivals)
-            self._time = self._last_arrival_time = arrival.time
-            if isinstance(arrival.content, LossReason):
-                self._disconnect(arrival.member)
-            return arrival.member, arrival.content
-        idle_seconds = self._time - self._last_arrival_time
-        is_stuck = not self._arrivals and idle_seconds > DEADLOCK_SECONDS
-        assert not is_stuck, "deadlock: the coordinator and members wait for each other"
-        self._time = deadline
-        return None
-
-    def now(self) -> float:
-        """Returns the simulated time in seconds."""
-        return self._time
-
-    def kill(self, member: int) -> None:
-        """Ends a live member by making its link raise `ConnectionError`."""
-        self._disconnect(member)
-        self._schedule(self._time, member, KILLED)
-
-    def _run_turn(self, member: int) -> None:
-        """Schedules what a running member sends, until it blocks or ends."""
-        thread = self._threads[member]
-        mean_delay = self._delays.get(member, DEFAULT_DELAY_SECONDS)
-        while content := thread.outbox.get():
-            # Delays accumulate per member, which keeps its messages in order.
-            delay = mean_delay * thread.rng.uniform(0.5, 1.5)
-            thread.last_arrival_time = max(thread.last_arrival_time, self._time) + delay
-            self._schedule(thread.last_arrival_time, member, content)
-            if content == EXITED:
-                self._threads.pop(member).join()
-
-    def _disconnect(self, member: int) -> None:
-        # Drop the member's messages in flight. A sorted list is a valid heap.
-        self._arrivals = sorted(a for a in self._arrivals if a.member != member)
-        if thread := self._threads.pop(member, None):
-            thread.inbox.put(None)
-            thread.join()
-
-    def _schedule(
-        self, arrival_time: float, member: int, content: Message | LossReason
-    ) -> None:
-        arrival = _Arrival(arrival_time, next(self._serials), member, content)
-        heapq.heappush(self._arrivals, arrival)
+    def receive(self) -> Message:
+        """Ends the turn, and waits for the next."""
+        self._outbox.put(None)
+        if (message := self._inbox.get()) is None:
+            raise ConnectionError("the coordinator is gone")
+        return message

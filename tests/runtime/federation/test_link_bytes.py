@@ -11,7 +11,7 @@ from diamond.runtime.federation.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.network import traffic
 from diamond.runtime.federation.pieces import PIECE, Pieces
 from diamond.runtime.islands.messages import Message, encode_message
-from diamond.runtime.islands.transports.threads import _MemberThread
+from diamond.runtime.islands.transports.threads import MemberThread
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -45,7 +45,7 @@ def list_on_the_wire(contribution):
 @pytest.mark.parametrize("name", SCHEMES)
 def test_the_estimate_is_what_a_member_sends_and_gets(tmp_path, monkeypatch, name):
     up, down = [], []
-    send, receive = _MemberThread.send, _MemberThread.receive
+    send, receive = MemberThread.send, MemberThread.receive
 
     def watch(message):
         if threading.current_thread().name != "member 1":
@@ -58,8 +58,8 @@ def test_the_estimate_is_what_a_member_sends_and_gets(tmp_path, monkeypatch, nam
             (up if message.kind == "done" else down).append(Message(message.header))
         return message
 
-    monkeypatch.setattr(_MemberThread, "send", lambda self, m: send(self, watch(m)))
-    monkeypatch.setattr(_MemberThread, "receive", lambda self: watch(receive(self)))
+    monkeypatch.setattr(MemberThread, "send", lambda self, m: send(self, watch(m)))
+    monkeypatch.setattr(MemberThread, "receive", lambda self: watch(receive(self)))
     clauses, mesh = (*SCHEMES[name], "mesh { site = 4 }")[:2]
     run = simulate(write_scheme(clauses, model=MODEL, mesh=mesh), tmp_path)
     up, down = ([sum(map(len, encode_message(m))) for m in x] for x in (up, down))

@@ -24,7 +24,7 @@ from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from tests.helpers.islands import Run, compile_scheme, simulate, write_scheme
 from tests.helpers.islands import fp64 as fp64
-from tests.helpers.mortal_threads import MortalThreads
+from tests.helpers.threads import MortalThreads
 
 pytestmark = pytest.mark.usefixtures("fp64")
 ROUNDS = "consistency = synchronous"

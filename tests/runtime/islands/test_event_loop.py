@@ -9,7 +9,7 @@ import pytest
 from diamond.runtime.failures import RunError
 from diamond.runtime.islands.event_loop import run_event_loop
 from diamond.runtime.islands.messages import READY, Message
-from diamond.runtime.islands.transports.threads import ThreadTransport
+from tests.helpers.threads import ThreadTransport
 
 
 def run_members(fates, start_times):

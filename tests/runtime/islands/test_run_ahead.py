@@ -9,7 +9,7 @@ from diamond.compiler.islands.island import Island
 from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_compiled
 from diamond.runtime.islands.rounds.run_ahead import RunAhead
-from diamond.runtime.islands.transports.threads import _MemberThread
+from diamond.runtime.islands.transports.threads import MemberThread
 from tests.helpers.islands import (  # noqa: F401
     ADAM,
     STEPS,
@@ -65,8 +65,8 @@ def acts(monkeypatch):
         monkeypatch.setattr(cls, name, call)
 
     watch(Island, "begin_step", lambda pending, *_: int(pending.state.step))
-    watch(_MemberThread, "send", lambda _, message: message.kind)
-    watch(_MemberThread, "receive", lambda message: message.kind)
+    watch(MemberThread, "send", lambda _, message: message.kind)
+    watch(MemberThread, "receive", lambda message: message.kind)
     return acts
 
 

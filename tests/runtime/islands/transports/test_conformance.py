@@ -11,9 +11,9 @@ import pytest
 
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.processes import ProcessTransport
-from diamond.runtime.islands.transports.threads import ThreadTransport
 from tests.helpers.echo_member import echo
 from tests.helpers.launching import is_there
+from tests.helpers.threads import ThreadTransport
 from tests.helpers.transports import (
     ECHO,
     TIMEOUT,

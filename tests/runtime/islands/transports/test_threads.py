@@ -7,8 +7,7 @@ from collections import Counter
 import pytest
 
 from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.threads import ThreadTransport
-from tests.helpers.mortal_threads import MortalThreads
+from tests.helpers.threads import MortalThreads, ThreadTransport
 
 
 def converse(until=3.0, **options):
