@@ -13,8 +13,8 @@ from flax import nnx
 
 import diamond
 from benchmarks.interleave import Ratio, compared
+from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.loop import train
-from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule

@@ -23,7 +23,7 @@ from diamond.runtime.data import Batch
 from diamond.runtime.failures import RunError
 from diamond.runtime.islands.messages import MEASURED, NON_FINITE, Message
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.mesh_engine import MeshEngine
+from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.run_store import open_store
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches

@@ -42,12 +42,12 @@ from diamond.runtime.training.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
 from diamond.runtime.training.site_metrics import find_worst_site
-from diamond.runtime.training.skipped_batches import DivergedError, NonFiniteError
-from diamond.runtime.training.stop_requests import (
-    MisfitStopError,
-    PausedError,
-    StopRequests,
+from diamond.runtime.training.skipped_batches import (
+    DivergedError,
+    EndedEarlyError,
+    NonFiniteError,
 )
+from diamond.runtime.training.stop_requests import PausedError, StopRequests
 
 
 def train(
@@ -262,7 +262,7 @@ class _Loop:
                 self._save(state)
             sequel = f"; {self.store.describe_latest()}"
             if isinstance(error, MisfitError):
-                raise MisfitStopError(str(error), sequel) from error
+                raise EndedEarlyError(str(error), sequel) from error
             raise RunError(f"{error}{sequel}") from error
 
     @contextlib.contextmanager

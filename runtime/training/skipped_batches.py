@@ -30,7 +30,7 @@ class NonFiniteError(RunError):
 
 
 class EndedEarlyError(RunError):
-    """The run cannot go on as it is. The message adds to `reason` what to do next."""
+    """The settings let the run go no further. The message adds advice to `reason`."""
 
     def __init__(self, reason: str, sequel: str = "") -> None:
         super().__init__(reason + sequel)

@@ -6,9 +6,8 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.roles import find_adaptive_period, has_population
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.targets import describe_mismatch
+from diamond.runtime.training.backends import MeshEngine, NumpyEngine
 from diamond.runtime.training.engine import Backend
-from diamond.runtime.training.mesh_engine import MeshEngine
-from diamond.runtime.training.numpy_engine import NumpyEngine
 from diamond.runtime.training.pass_engine import PassEngine
 from diamond.runtime.training.period_log import PeriodLog
 from diamond.runtime.training.population import Selection

@@ -8,11 +8,7 @@ from diamond.runtime.processes.stop_consensus import StopConsensus
 from diamond.runtime.training.evaluations import LoggedMetrics
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.signals import SignalListener
-from diamond.runtime.training.skipped_batches import EndedEarlyError, SkippedBatches
-
-
-class MisfitStopError(EndedEarlyError):
-    """A `MisfitError` has ended the run, after the steps before it were saved."""
+from diamond.runtime.training.skipped_batches import SkippedBatches
 
 
 class PausedError(RunError):

@@ -23,8 +23,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.sums.contract import FitError
 from diamond.runtime.system.plugin_errors import as_plugin_failure
 from diamond.runtime.training.session import Session
-from diamond.runtime.training.skipped_batches import DivergedError
-from diamond.runtime.training.stop_requests import MisfitStopError
+from diamond.runtime.training.skipped_batches import DivergedError, EndedEarlyError
 
 Point = tuple[int, float]
 Status = Literal["paused", "finished", "pruned", "diverged", "failed"]
@@ -105,7 +104,7 @@ def _blame_settings(error: Exception) -> Outcome | None:
     match error:
         case DivergedError():
             return Outcome("diverged", (), error.reason, RunError)
-        case MisfitStopError():
+        case EndedEarlyError():
             return Outcome("failed", (), error.reason, RunError)
         case SchemeError():
             first = next(d for d in error.diagnostics if d.severity == "error")

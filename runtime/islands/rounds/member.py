@@ -32,8 +32,8 @@ from diamond.runtime.islands.rounds.state_transfer import (
     reset_private_state,
 )
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.engine import Backend, Outputs, Wrapper
-from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.metrics import CONVERGED
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import NonFiniteError

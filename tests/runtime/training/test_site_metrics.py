@@ -9,7 +9,7 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import ALONE
-from diamond.runtime.training.mesh_engine import MeshEngine
+from diamond.runtime.training.backends import MeshEngine
 
 TEXT = """
 model mlp { width = 8; layers = 1 }

@@ -10,8 +10,8 @@ import pytest
 import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.console.progress import UNKNOWN_WORK, NoProgress
+from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.loss_tracker import LossTracker
-from diamond.runtime.training.mesh_engine import MeshEngine
 from diamond.runtime.training.skipped_batches import NonFiniteError
 from tests.runtime.fakes import Drift
 

@@ -1,4 +1,4 @@
-"""The `Backend` of a compiled program on a device mesh."""
+"""The two backends: a compiled program on a device mesh, and the reference engine."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
 from diamond.compiler.plan import Plan
@@ -23,8 +24,13 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.arrays import gather_to_host
+from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.reference.state import ReferenceState
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.distillation import compile_student
+from diamond.runtime.training.distillation import (
+    compile_student,
+    make_reference_student,
+)
 from diamond.runtime.training.engine import Backend, Engine, Evaluation
 from diamond.runtime.training.lineage import Numbers
 from diamond.runtime.training.session import Session
@@ -141,3 +147,34 @@ def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:
         return jnp.array([(x.min(dim) == x.max(dim)).all() for x in leaves]).all()
 
     return bool(are_equal(jax.tree.leaves(params)))
+
+
+class NumpyEngine(Backend):
+    """Trains a session from its equations. It only simulates traffic, and logs none."""
+
+    core: ReferenceEngine
+
+    def __init__(self, session: Session) -> None:
+        self.core, self._session = session.make_reference_engine(), session
+
+    def evaluate(self, state: ReferenceState, examples: Batch) -> Evaluation:
+        evaluate = partial(self.core.evaluate_parts, state, examples)
+        return evaluate_by_site(evaluate, self._session.data, self._session.task)
+
+    def stack_optimizers(self, state: ReferenceState) -> Any:
+        shape = self.core.num_models, -1
+        return jax.tree.map(lambda *x: np.stack(x).reshape(shape), *state.optimizer)
+
+    def write_numbers(
+        self, state: ReferenceState, numbers: Sequence[Numbers]
+    ) -> ReferenceState:
+        stride = len(state.optimizer) // len(numbers)
+        replicas = enumerate(state.optimizer)
+        optimizers = (replace_numbers(x, numbers[i // stride]) for i, x in replicas)
+        return state._replace(optimizer=tuple(optimizers))
+
+    def distill(self, session: Session, state: ReferenceState) -> Engine:
+        members = jax.tree.map(lambda *x: np.stack(x), *self.core.models(state))
+        return make_reference_student(
+            session.scheme, session.task, members, session.data
+        )
