@@ -80,7 +80,7 @@ def _load_terms() -> "dict[str, type]":
     """Returns the classes of the language's terms, such as `Gossip`, by class name."""
     from diamond.dsl.vocabulary.tables import FAMILIES
 
-    rows = (row for family in FAMILIES.values() for row in family if row.is_implemented)
+    rows = (row for family in FAMILIES.values() for row in family)
     return {row.term.__name__: row.term for row in rows}
 
 

@@ -183,7 +183,7 @@ def test_the_language_imports_nothing_heavy():
 @pytest.mark.parametrize("family", FAMILIES)
 def test_every_term_that_is_built_is_at_hand_in_python(family):
     for row in FAMILIES[family]:
-        assert not row.is_implemented or hasattr(diamond, row.term.__name__), row
+        assert hasattr(diamond, row.term.__name__), row
 
 
 def test_training_and_serving_need_no_extra_but_their_own():

@@ -70,10 +70,6 @@ PLACES = {
         "[what a lost host costs](many_machines.md#what-a-lost-host-costs).",
     ),
 }
-NOT_BUILT = (
-    "Part of the language, but refused by this release "
-    "([D035](../dsl/diagnostics/codes.md#d035-term-is-not-in-this-release)):"
-)
 FROM_OPTAX = (
     "Names and arguments are those of optax, and of `optax.contrib`. An argument "
     "without a default may be left out unless it is needed."
@@ -147,8 +143,7 @@ def _default(field: Field) -> str:
         return "needed"
     if field.default is None:
         return ""
-    text = f"`{format_node(build_node(field.default, field))}`"
-    return text if field.spec.is_implemented else f"{text}; this release has no other"
+    return f"`{format_node(build_node(field.default, field))}`"
 
 
 def _units() -> str:
@@ -167,12 +162,7 @@ def _units() -> str:
 
 def _family(name: str, rows: Sequence[TermEntry]) -> str:
     heading, place = PLACES[name]
-    built = [row for row in rows if row.is_implemented]
-    others = [row for row in rows if not row.is_implemented]
-    parts = [f"## {heading}", place]
-    parts += [_terms(built)] if built else []
-    parts += [NOT_BUILT, _terms(others)] if others else []
-    return "\n\n".join(parts)
+    return "\n\n".join([f"## {heading}", place, _terms(rows)])
 
 
 def _terms(rows: Iterable[TermEntry]) -> str:

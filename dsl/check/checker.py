@@ -35,7 +35,7 @@ MISSING_OR_UNUSED_CODES = frozenset({"D025", "D031", "D060"})
 # Unknown terms and constants.
 UNKNOWN_NAME_CODES = frozenset({"D023", "D031"})
 # Legality rules that the first pass has already applied, with more precise spans.
-ALREADY_CHECKED_CODES = frozenset({"D034", "D035", "D036"})
+ALREADY_CHECKED_CODES = frozenset({"D034"})
 # Suppressed if the file has blocks, even if they left the scheme at its defaults.
 EMPTY_SCHEME_CODE = "D067"
 

@@ -29,8 +29,8 @@ from diamond.dsl.vocabulary.vary import shorten_path
 
 
 def list_term_names(family: str) -> list[str]:
-    """Returns the names of a family's terms that the compiler implements."""
-    return [entry.name for entry in FAMILIES[family] if entry.is_implemented]
+    """Returns the names of a family's terms."""
+    return [entry.name for entry in FAMILIES[family]]
 
 
 def describe_allowed(field: Field) -> str:
@@ -82,20 +82,6 @@ def report_type_mismatch(
         path = shorten_path(".".join(target.path))
         help = f"write one value, and add `vary {{ {path} = {format_node(node)} }}`"
     return ctx.report("D024", message, node.span, expected=expected or None, help=help)
-
-
-def report_unimplemented_term(name: tree.Name, family: str, ctx: Context) -> Invalid:
-    """Reports a term that is part of the language, but not implemented yet."""
-    implemented = list_term_names(family)
-    omit_hint = f"remove it: no {describe_family(family)} is implemented yet"
-    return ctx.report(
-        "D035",
-        f"`{name.text}` is part of the language",
-        name.span,
-        expected=join_words(implemented) or None,
-        help=None if implemented else omit_hint,
-        is_unbuilt=True,
-    )
 
 
 def report_unknown_argument(

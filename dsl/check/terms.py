@@ -21,7 +21,6 @@ from diamond.dsl.check.messages import (
     list_term_names,
     report_missing,
     report_type_mismatch,
-    report_unimplemented_term,
     report_unknown_argument,
     report_unknown_term,
 )
@@ -31,7 +30,6 @@ from diamond.dsl.check.suggestions import suggest_without_quotes
 from diamond.dsl.deprecated import rename_argument
 from diamond.dsl.diagnostics.wording import find_nearest, join_words
 from diamond.dsl.syntax import tree
-from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary import units
 from diamond.dsl.vocabulary.arguments import Field, list_fields
 from diamond.dsl.vocabulary.check_value import describe_expected
@@ -74,23 +72,9 @@ def read_value(node: tree.Value, field: Field, target: Target, ctx: Context) -> 
         return read_term(node, field.spec.family, target, ctx)
     # Some fields take a list or a scalar, e.g. `weights = [1, 2]` or `balanced`.
     is_list = isinstance(node, tree.List) or not field.scalar_types
-    value: object
     if field.item_field is not None and is_list:
-        value = _read_list(node, field, field.item_field, target, ctx)
-    else:
-        value = read_scalar(node, field, target, ctx)
-    is_customized = value is not INVALID and value != field.default
-    if is_customized and not field.spec.is_implemented:
-        ctx.report(
-            "D036",
-            f"`{field.name} = {format_node(node)}` of `{target.owner}` is part of the "
-            "language",
-            node.span,
-            expected=f"`{field.default}`, the default",
-            help=f"remove `{field.name}`",
-            is_unbuilt=True,
-        )
-    return value
+        return _read_list(node, field, field.item_field, target, ctx)
+    return read_scalar(node, field, target, ctx)
 
 
 def _is_constant(node: tree.Name, field: Field, ctx: Context) -> bool:
@@ -184,8 +168,6 @@ def read_term(
     entry = find_term(name.text, family)
     if entry is None:
         return report_unknown_term(name, family, arguments, ctx)
-    if not entry.is_implemented:
-        report_unimplemented_term(name, family, ctx)
     owner = Owner(entry.name, target.path, name.span, is_block)
     values = read_arguments(arguments, list_fields(entry.term), owner, ctx)
     return INVALID if INVALID in values.values() else entry.term(**values)

@@ -170,49 +170,33 @@ def check_size_limits(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def check_unimplemented_terms(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects algorithms and arguments that the language reserves but cannot run."""
+def check_open_terms(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects a term that is still `auto`."""
     for parallel in scheme.parallelism:
         path: SchemePath = ("parallelism", parallel.axis)
-        yield from _check_implemented(parallel.strategy, "strategy", path)
+        yield from _check_chosen(parallel.strategy, "strategy", path)
     for replicas in scheme.replicas:
         if replicas.redundancy is not None:
             path = ("replicas", replicas.axis, "redundancy")
-            yield from _check_implemented(replicas.redundancy, "redundancy", path)
+            yield from _check_chosen(replicas.redundancy, "redundancy", path)
         for clause in CLAUSES:
             for phase in list_clause_phases(replicas, clause):
-                yield from _check_implemented(phase.term, clause, phase.path)
+                yield from _check_chosen(phase.term, clause, phase.path)
 
 
-def _check_implemented(
-    term: object, family: str, path: SchemePath
-) -> Iterator[Finding]:
+def _check_chosen(term: object, family: str, path: SchemePath) -> Iterator[Finding]:
     """Checks one term, such as `local(every = 8)`, of the given vocabulary family."""
-    alternatives = [row.name for row in FAMILIES[family] if row.is_implemented]
     if isinstance(term, Auto):
         # Only a scheme from Python gets here, and the planner reads files.
         help_text = "write a value"
         if family != "centralization" and path[-1] == family:
             help_text += ", or put the scheme in a file and run `diamondc plan FILE`"
         message = f"`{family}` is `auto`, and a run never guesses"
-        expected = join_words(alternatives)
+        expected = join_words([row.name for row in FAMILIES[family]])
         yield Finding("D034", message, path, expected=expected, help=help_text)
         return
-    row = next(row for row in FAMILIES[family] if row.term is type(term))
-    if not row.is_implemented:
-        message = f"`{row.name}` is part of the language"
-        others = join_words(alternatives) or None
-        yield Finding("D035", message, path, others, is_unbuilt=True)
     for field in list_fields(type(term)):
         value = getattr(term, field.name)
         # An argument can itself be a term, e.g. the outer optimizer of `local`.
         if field.spec.family and value is not None:
-            yield from _check_implemented(value, field.spec.family, (*path, field.name))
-        elif not field.spec.is_implemented and value != field.default:
-            yield Finding(
-                "D036",
-                f"`{field.name} = {value}` of `{row.name}` is part of the language",
-                (*path, field.name),
-                expected=f"`{field.default}`, the default",
-                is_unbuilt=True,
-            )
+            yield from _check_chosen(value, field.spec.family, (*path, field.name))

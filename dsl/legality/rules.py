@@ -60,7 +60,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     mesh.check_unused_axes,
     mesh.check_unused_links,
     mesh.check_prices,
-    mesh.check_unimplemented_terms,
+    mesh.check_open_terms,
     training.check_empty_scheme,
     training.check_optimizer_call,
     arguments.check_deprecated_values,
@@ -226,13 +226,11 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
         yield from _run_rules(SUMS_RULES, scheme)
         return
     yield from _run_rules(GENERAL_RULES, scheme)
-    unimplemented_paths = {
-        finding.path for finding in mesh.check_unimplemented_terms(scheme)
-    }
+    open_paths = {finding.path for finding in mesh.check_open_terms(scheme)}
     # A rule may find the same problem in several step ranges.
     seen: set[Finding] = set()
     for finding in _run_rules(COMBINATION_RULES, scheme):
-        if finding not in seen and not _points_into(finding, unimplemented_paths):
+        if finding not in seen and not _points_into(finding, open_paths):
             seen.add(finding)
             yield finding
     if scheme.distill is not None and has_ensemble(scheme):

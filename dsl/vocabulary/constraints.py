@@ -41,7 +41,6 @@ class ArgumentSpec:
         family: If the value is itself a term, the key in `tables.FAMILIES` of the
             allowed terms, or `"optimizer"`.
         allows_schedule: Whether `X for N steps, then Y` is allowed.
-        is_implemented: Whether the compiler supports non-default values.
         is_identifier: Whether the value must be a valid name, written without quotes.
         allows_epochs: Whether a number of steps may also be given in epochs.
         length: Required length of a list. None allows any.
@@ -62,7 +61,6 @@ class ArgumentSpec:
     choices: tuple[str, ...] = ()
     family: str | None = None
     allows_schedule: bool = False
-    is_implemented: bool = True
     is_identifier: bool = False
     allows_epochs: bool = False
     length: int | None = None

@@ -18,13 +18,11 @@ class TermEntry:
     Attributes:
         name: The term's name in `.diamond` files.
         term: The dataclass that holds the arguments.
-        is_implemented: If False, the name is recognized but rejected as unsupported.
         cites: Keys in `references.bib` of the papers to cite for this term.
     """
 
     name: str
     term: type
-    is_implemented: bool = True
     cites: tuple[str, ...] = ()
 
 

@@ -294,7 +294,7 @@ def check_implementations(family: str, terms: Iterable[type], table_name: str) -
     """
     registered = set(terms)
     for entry in FAMILIES[family]:
-        is_missing = entry.is_implemented and entry.term not in registered
+        is_missing = entry.term not in registered
         assert not is_missing, f"`{entry.term.__name__}` has no row in {table_name}"
 
 

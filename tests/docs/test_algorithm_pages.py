@@ -35,10 +35,5 @@ def test_a_page_says_what_it_costs_and_where_it_comes_from(page: Page) -> None:
 
 
 def test_every_term_that_is_built_has_a_page() -> None:
-    built = {
-        row.name
-        for name in FAMILIES_WITH_FILES
-        for row in FAMILIES[name]
-        if row.is_implemented
-    }
+    built = {row.name for name in FAMILIES_WITH_FILES for row in FAMILIES[name]}
     assert built <= {page.name for page in PAGES}

@@ -43,8 +43,6 @@ RATES = st.floats(1e-9, 1.0) | st.builds(
 def values(field: Field) -> st.SearchStrategy[Any]:
     """Draws a value that an argument of the language takes."""
     spec = field.spec
-    if not spec.is_implemented:
-        return st.just(field.default)
     if spec.family:
         one = members(spec.family)
         return one if field.item_field is None else st.lists(one, max_size=3).map(tuple)
@@ -83,7 +81,7 @@ def values(field: Field) -> st.SearchStrategy[Any]:
 @functools.cache
 def members(family: str) -> st.SearchStrategy[Any]:
     """Draws a member of a family that is built."""
-    rows = [row for row in FAMILIES[family] if row.is_implemented]
+    rows = list(FAMILIES[family])
     return st.sampled_from(rows).flatmap(terms)
 
 

@@ -63,7 +63,7 @@ OPTIMIZER = Call("adam", (("learning_rate", 0.003),))
 
 def _and_others(family: str, *chosen: Any) -> tuple[Any, ...]:
     """Returns terms, and with its defaults each other one of the family."""
-    rows = (row for row in FAMILIES[family] if row.is_implemented)
+    rows = (row for row in FAMILIES[family])
     others = {row.term for row in rows} - {type(term) for term in chosen}
     return (*chosen, *(term() for term in sorted(others, key=str)))
 

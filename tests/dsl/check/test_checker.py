@@ -26,7 +26,6 @@ from diamond.dsl.vocabulary import (
     Transformer,
 )
 from tests.dsl.diagnosing import diagnose
-from tests.dsl.unbuilt import without
 
 SKETCH = """
 # Two sites over a thin wire, eight chips each.
@@ -249,30 +248,6 @@ def test_all_errors_are_sorted_by_place() -> None:
     places = [one.span.start for one in findings(text) if one.span]
     assert places == sorted(places)
     assert len(places) == 4
-
-
-def test_not_built_is_said_of_each_term_once() -> None:
-    text = """
-        mesh { site = 2; host = 2 }
-        parallelism { zero over host }
-        replicas over site { redundancy = coded }
-        """
-    with without("strategy", "zero"), without("redundancy", "coded"):
-        assert codes(text) == ["D035", "D035"]
-
-
-def test_a_term_that_is_not_built_is_checked_all_the_same() -> None:
-    text = "mesh { a = 2 }; replicas over a { compression = cast(to = best, k = 1) }"
-    with without("compression", "cast"):
-        assert codes(text) == ["D035", "D029", "D021"]
-
-
-def test_the_default_of_an_argument_that_is_not_built_may_be_written() -> None:
-    text = "mesh { a = 2 }; replicas over a { centralization = allreduce("
-    with without("centralization", "allreduce", "reduce"):
-        scheme, _ = load_text(text + "reduce = mean) }")
-        assert codes(text + "reduce = adasum) }") == ["D036"]
-    assert scheme.replicas == (Replicas("a"),)
 
 
 def test_warnings_do_not_refuse() -> None:

@@ -14,6 +14,8 @@ GOLDENS = "\n".join(path.read_text() for path in (ROOT / "tests/broken").glob("*
 SOURCES = "\n".join(path.read_text() for path in (ROOT / "dsl").rglob("*.py"))
 SECTIONS = read_sections()
 NAMES = list(SECTIONS)
+# Codes are public, so the page keeps those that nothing raises.
+RAISED = [name for name in NAMES if name not in ("D035", "D036")]
 EXAMPLES = {
     name: example[1]
     for name, section in SECTIONS.items()
@@ -26,7 +28,7 @@ def test_codes_are_sorted_and_differ() -> None:
     assert all(re.fullmatch(r"D\d{3}", name) for name in NAMES)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", RAISED)
 def test_each_code_has_a_golden(name: str) -> None:
     assert f"[{name}]: " in GOLDENS
 
@@ -50,4 +52,4 @@ def test_each_example_shows_its_code_and_no_other_error(name: str) -> None:
 
 
 def test_only_codes_of_the_page_are_raised() -> None:
-    assert set(re.findall(r'"(D\d{3})"', SOURCES)) == set(NAMES)
+    assert set(re.findall(r'"(D\d{3})"', SOURCES)) == set(RAISED)

@@ -29,12 +29,10 @@ from diamond.dsl.vocabulary import (
     Replicas,
     Scheduled,
     Scheme,
-    SlowMo,
     Synchronous,
     Table,
     Tensor,
     Text,
-    TopK,
     Train,
     Transformer,
     Zero,
@@ -42,7 +40,6 @@ from diamond.dsl.vocabulary import (
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES, Signature
 from diamond.dsl.vocabulary.scheme import Consistency
 from tests.dsl.drawn import schemes
-from tests.dsl.unbuilt import without
 
 SYNC = Synchronous()
 
@@ -289,22 +286,6 @@ def test_an_axis_has_one_role() -> None:
     assert codes(laid) == ["D041"]
     twice = (Parallel(Tensor(), "a"), Parallel(Zero(), "a"))
     assert "D026" in codes(with_parts(parallelism=twice, replicas=()))
-
-
-def test_what_is_not_built_inside_a_term() -> None:
-    rule = Local(every=10, outer=SlowMo(), fragments=4)
-    replicas = Replicas("a", consistency=rule, compression=TopK(feedback=False))
-    with (
-        without("outer", "slowmo"),
-        without("consistency", "local", "fragments"),
-        without("compression", "topk"),
-    ):
-        found = check_legality(with_parts(replicas=(replicas,)))
-    assert [(one.code, one.path[2:]) for one in found] == [
-        ("D035", ("consistency", "outer")),
-        ("D036", ("consistency", "fragments")),
-        ("D035", ("compression",)),
-    ]
 
 
 @pytest.mark.parametrize(
