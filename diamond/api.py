@@ -6,6 +6,7 @@ with checkpoints and metrics. For a custom loop, `compile` returns a `Program` w
 `init` and `step` methods, and `open_data` supplies the batches.
 """
 
+import contextlib
 import functools
 import signal
 import sys
@@ -37,7 +38,7 @@ from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.data.user_datasets import flatten_dataset
-from diamond.runtime.devices import borrow_fp64
+from diamond.runtime.devices import keep_precision
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.join import find_peers
@@ -299,7 +300,8 @@ def run(
         reporter = NoProgress()
     try:
         # The user has not asked for fp64, which would change later models too.
-        with borrow_fp64(find_regime(scheme.model).precision == "fp64"):
+        is_imposed = find_regime(scheme.model).precision is not None
+        with keep_precision() if is_imposed else contextlib.nullcontext():
             session = open_session(
                 scheme,
                 root,

@@ -43,21 +43,6 @@ def restrict_gpus(ids: str) -> None:
         jax.config.update(f"jax_{backend}_visible_devices", ids)
 
 
-@contextlib.contextmanager
-def borrow_fp64(is_needed: bool) -> Iterator[None]:
-    """Turns on 64-bit mode within a block, in all threads, unlike `jax.enable_x64`."""
-    import jax
-
-    if not is_needed or jax.config.read("jax_enable_x64"):
-        yield
-        return
-    jax.config.update("jax_enable_x64", True)
-    try:
-        yield
-    finally:
-        jax.config.update("jax_enable_x64", False)
-
-
 def set_precision(precision: str, platform: str | None = None) -> None:
     """Sets JAX's global flags for a precision, by default on JAX's own platform."""
     import jax

@@ -1,4 +1,4 @@
-"""Legality rules for the device mesh, size limits and unimplemented features.
+"""Legality rules for the device mesh, size limits and terms left to `auto`.
 
 Every mesh axis larger than 1 needs exactly one *role*: it either holds replicas or has
 a parallelism strategy. It may also have a *link*, which declares its network speed.

@@ -93,8 +93,8 @@ GENERAL_RULES: tuple[Rule, ...] = (
     models.check_rope,
     models.check_positions,
 )
-# Rules about exchanges and parallelism. Findings that involve an unimplemented
-# term are dropped, because that term has to be replaced anyway.
+# Rules about exchanges and parallelism. Findings that involve an `auto` are dropped,
+# because it has to be replaced anyway.
 COMBINATION_RULES: tuple[Rule, ...] = (
     arguments.check_arguments,
     centralization.check_supported_rules,

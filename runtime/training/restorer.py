@@ -1,20 +1,24 @@
 """Gives the training loop its state: a new one, or that of a checkpoint.
 
 A checkpoint must be compatible with the current run. It is converted if the mesh or the
-training configuration has changed.
+settings have changed, which may also change what its numbers so far mean.
 """
 
+import dataclasses
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import jax
 
+from diamond.dsl.vocabulary import Scheme, Text
 from diamond.runtime.checkpoints import abstract_state, identity
+from diamond.runtime.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.reader import RESETTABLE_PREFIXES
 from diamond.runtime.console.progress import Progress
+from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.training.comparability import count_examples, measures_differently
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.evaluations import find_best_step
@@ -22,6 +26,9 @@ from diamond.runtime.training.metrics import RESTARTS_COMPARISON, Record
 from diamond.runtime.training.run_store import RunStore
 from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import SkippedBatches
+
+# Arguments of `data` that leave the held-out examples as they are.
+_TRAINING_ARGUMENTS = ("batch", "augment")
 
 
 @dataclass
@@ -82,7 +89,7 @@ class Restorer:
             return self._init_state()
         return self.store.checkpoints.restore(step, self._abstract_state)
 
-    def make_meta(self, step: int) -> identity.Meta:
+    def make_meta(self, step: int) -> Meta:
         """Returns the position from which a later run can resume at `step`."""
         examples = {"examples": step * self.batch_size + self._extra_examples}
         return self.skipped.to_meta() | examples
@@ -103,7 +110,7 @@ class Restorer:
         """Returns the step that `export` will use, if this process has saved none."""
         keep, saved = self.schedule.keep, self._saved_meta
         if "scheme" in saved:  # Inference goes by the `keep` of the latest checkpoint.
-            keep = identity.read_saved_scheme(saved, self.store.run.path).train.keep
+            keep = read_saved_scheme(saved, self.store.run.path).train.keep
         if keep != self.schedule.keep:
             self.progress.note(
                 "the new `keep` takes effect with the next checkpoint: raise `steps`"
@@ -118,7 +125,7 @@ class Restorer:
         self.store.allow_non_finite_of(state)
         return state
 
-    def _resume(self, step: int, saved_meta: identity.Meta, changes: list[str]) -> Any:
+    def _resume(self, step: int, saved_meta: Meta, changes: list[str]) -> Any:
         """Restores `step`, given what `RunStore.recover` has found."""
         meta, schedule, path = self.store.meta, self.schedule, self.store.run.path
         self._count_examples(step, saved_meta)
@@ -151,7 +158,7 @@ class Restorer:
             )
         return state
 
-    def _count_examples(self, step: int, saved: identity.Meta) -> None:
+    def _count_examples(self, step: int, saved: Meta) -> None:
         """Reads how many examples were trained on, which decides where epochs end."""
         num_examples = count_examples(
             saved, self.store.meta, self.store.run.path, step, self.batch_size
@@ -166,7 +173,7 @@ class Restorer:
                 f"train.steps={num_steps} for the same number of epochs"
             )
 
-    def _restore_onto_mesh(self, step: int, saved_meta: identity.Meta) -> Any:
+    def _restore_onto_mesh(self, step: int, saved_meta: Meta) -> Any:
         """Restores a state whose replica count or sharding may differ from ours."""
         store, meta = self.store.checkpoints, self.store.meta
         # Even a resumed run is initialized, to get the shardings to restore to.
@@ -190,3 +197,53 @@ class Restorer:
         state, paths = self.store.checkpoints.restore_changed(step, abstract, fallbacks)
         # Those parts derive from the initial parameters, and would pull the model back.
         return self.engine.reset_exchanges(state, paths) if paths else state
+
+
+def measures_differently(saved: Meta, current: Meta, run_dir: Path) -> bool:
+    """Returns whether the held-out loss or data of two descriptions of a run differ."""
+
+    def describe(meta: Meta) -> tuple[object, ...]:
+        fields = meta.get("fields", {})
+        digests = {name: fields[name] for name in fields if CONTENTS_KEY in name}
+        scheme = _read_scheme(meta, run_dir)
+        data = {} if scheme.data is None else _read_arguments(scheme.data)
+        return fields.get("train.loss"), digests, data, _count_tokens(scheme)
+
+    return describe(saved) != describe(current)
+
+
+def count_examples(
+    saved: Meta, current: Meta, run_dir: Path, step: int, batch_size: int
+) -> int:
+    """Returns how many of today's examples the steps up to a checkpoint amount to.
+
+    Args:
+        saved: The metadata of the checkpoint.
+        current: The description of the run that resumes.
+        run_dir: Named in errors.
+        step: That of the checkpoint.
+        batch_size: Today's.
+    """
+    num_examples = saved.get("examples")
+    if saved.get("fields") == current.get("fields"):
+        return num_examples if isinstance(num_examples, int) else step * batch_size
+    old, new = _read_scheme(saved, run_dir), _read_scheme(current, run_dir)
+    if not isinstance(num_examples, int):  # Format 1 has only the batch size.
+        old_size = getattr(old.data, "batch", batch_size)
+        num_examples = step * (batch_size if old.data == new.data else old_size)
+    return num_examples * _count_tokens(old) // _count_tokens(new)
+
+
+def _read_scheme(meta: Meta, run_dir: Path) -> Scheme:
+    return read_saved_scheme(meta, run_dir) if "scheme" in meta else Scheme("unknown")
+
+
+def _read_arguments(data: object) -> dict[str, object]:
+    assert dataclasses.is_dataclass(data)
+    names = (field.name for field in dataclasses.fields(data))
+    return {n: getattr(data, n) for n in names if n not in _TRAINING_ARGUMENTS}
+
+
+def _count_tokens(scheme: Scheme) -> int:
+    """Returns the length of an example if the model's context decides it, or else 1."""
+    return getattr(scheme.model, "context", 1) if isinstance(scheme.data, Text) else 1

@@ -15,7 +15,7 @@ from flax import nnx
 from diamond.compiler.program.program import Program
 from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.devices import borrow_fp64
+from diamond.runtime.devices import keep_precision, set_precision
 from diamond.runtime.training.saved_weights import read_weights
 
 
@@ -111,7 +111,8 @@ class TrainingResult:
         reader = CheckpointReader(self.checkpoint.parent)
         step = self.steps if self.best_step is None else self.best_step
         if reader.matches(step, program.abstract_state):
-            with borrow_fp64(program.scheme.train.precision == "fp64"):
+            with keep_precision():
+                set_precision(program.scheme.train.precision)
                 state = reader.restore(step, program.abstract_state)
                 return program.model(state, member)
         # Settings have changed since that step, and with them the arrays of a state.
