@@ -41,7 +41,8 @@ def list_python():
             yield from _list_members(name, value)
     yield from _list_members("Dataset", Dataset)
     for name, value in vars(failures).items():
-        if isinstance(value, type) and issubclass(value, failures.Failure):
+        is_failure = isinstance(value, type) and issubclass(value, failures.Failure)
+        if is_failure and not name.startswith("_"):
             yield f"failures.{name}", [f"exit code {value.exit_code}"]
 
 
