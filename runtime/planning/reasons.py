@@ -77,7 +77,8 @@ def _explain_time(search: Search, best: Candidate, other: Candidate) -> str:
     slowdown = ours.goodput / theirs.goodput if theirs.goodput else math.inf
     useful = f"interruptions leave {theirs.goodput:.0%} of the time useful"
     causes[useful] = (slowdown - 1) * ours.step.seconds
-    return max(causes, key=causes.__getitem__)
+    engine = "" if ours.engine == theirs.engine else f" (--engine {theirs.engine})"
+    return max(causes, key=causes.__getitem__) + engine
 
 
 def _split_step(search: Search, candidate: Candidate) -> dict[str, tuple[str, float]]:

@@ -114,14 +114,7 @@ def train(
         # It is sent as pairs because JSON would turn integer keys into strings.
         evaluations = peers.run_on_first(lambda: list(log.evaluations.items()))
         loss_tracker = LossTracker(
-            engine,
-            log,
-            progress,
-            peers,
-            batch_size,
-            schedule.log_every,
-            work,
-            schedule.min_loss_steps,
+            engine, log, progress, peers, batch_size, schedule, work
         )
         profiler = Profiler(
             run.profile if schedule.profiles else None,
@@ -228,7 +221,7 @@ class _Loop:
         steps = iter_steps(
             self.engine, self.dataset, state, end, batch_index, pause, self._dispatch
         )
-        final_evaluation = None
+        final_evaluation = prefetcher = None
         try:
             with contextlib.closing(steps):
                 for state, outputs, prefetcher in steps:
@@ -255,12 +248,17 @@ class _Loop:
             self._save_and_wait(state)
             with self.signals.exit_immediately():
                 return state, final_evaluation or self._evaluate(state)
-        except DataError as error:
+        except Exception as error:
+            is_worded = isinstance(error, DataError)
+            if not (is_worded or (prefetcher and error is prefetcher.error)):
+                raise
             # Saving needs all ranks at the same step. That is impossible if a peer has
             # already started a step for which this rank has no batch.
             if step > 0 and self.stop_requests.stop_without_data(step):
                 self._save(state)
             sequel = f"; {self.store.describe_latest()}"
+            if not is_worded:  # The user's own code has raised it.
+                raise
             if isinstance(error, MisfitError):
                 raise EndedEarlyError(str(error), sequel) from error
             raise RunError(f"{error}{sequel}") from error

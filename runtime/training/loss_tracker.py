@@ -19,6 +19,7 @@ from diamond.runtime.console.progress import ExampleWork, Progress, Stopwatch
 from diamond.runtime.processes import Peers
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog, Record
+from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
@@ -32,10 +33,9 @@ class LossTracker:
         progress: Receives the completed steps, mean loss and throughput.
         peers: The process group. All ranks must flush at the same steps.
         batch_size: Examples per step, for computing the throughput.
-        log_every: Steps between automatic flushes.
+        schedule: Has the steps between automatic flushes. Until there are its
+            `min_loss_steps`, the log has the mean of the other processes.
         work: Gives the throughput in tokens and as a share of the devices' peak.
-        min_steps: Fewest steps whose mean may leave this process. Until there are so
-            many, the log has the mean of the other processes.
         stopwatch: Times the steps. Pause it to exclude other work from the throughput.
     """
 
@@ -44,9 +44,8 @@ class LossTracker:
     progress: Progress
     peers: Peers
     batch_size: int
-    log_every: int
+    schedule: TrainingSchedule
     work: ExampleWork
-    min_steps: int = 1
     stopwatch: Stopwatch = field(default_factory=Stopwatch)
     # Unread outputs, keyed by step.
     _pending: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -66,7 +65,7 @@ class LossTracker:
             # Waiting for the previous step keeps at most two steps in flight.
             jax.block_until_ready(self._pending[step - 1])
             self.progress.advance(step - 1)
-        if (step - 1) % self.log_every == 0:
+        if (step - 1) % self.schedule.log_every == 0:
             # NumPy results have no `is_ready`, and are complete on return.
             loss = outputs["loss"]
             is_ready = not hasattr(loss, "is_ready") or loss.is_ready()
@@ -101,7 +100,7 @@ class LossTracker:
         # The loss of a single step would tell other sites too much of its few examples.
         self._unreported += values.values()
         local_means = None
-        if len(self._unreported) >= self.min_steps and not non_finite:
+        if len(self._unreported) >= self.schedule.min_loss_steps and not non_finite:
             local_means = np.mean(self._unreported, axis=0).tolist()
             self._unreported.clear()
         # Gather on the host: a device collective could deadlock with the collectives of

@@ -88,6 +88,7 @@ def run_trial(
         open_trial: Returns the session, which may have been opened before.
         until: Trains it as far as it is to go: a sweep's `Slice`, or `ToTarget`.
     """
+    session = None
     try:
         with keep_precision():
             session = open_trial()
@@ -95,7 +96,10 @@ def run_trial(
             with explain_out_of_memory(lambda: session.plan):
                 return until(session)
     except Exception as error:
-        if (outcome := _blame_settings(as_plugin_failure(error) or error)) is None:
+        failure = as_plugin_failure(error)
+        if failure and session is None:  # Even a missing file may be this value's.
+            return Outcome("failed", (), str(failure), type(failure))
+        if (outcome := _blame_settings(failure or error)) is None:
             raise
         return outcome
 

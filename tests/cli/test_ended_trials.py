@@ -89,6 +89,19 @@ def test_a_plugin_that_rejects_a_value_fails_that_trial(sweep, own_words):
 
 
 @pytest.mark.slow
+def test_a_file_that_only_one_value_needs_fails_that_trial(sweep, own_words):
+    Path("filed.py").write_text(
+        PLUGIN.replace("assert 8", "heads > 2 and open('x'); assert 8")
+    )
+    text = "model headed {}\ndata digits { batch = 64 }\ntrain { steps = 2 }\n"
+    report = sweep(f"{text}vary {{ model.heads = [2, 4] }}", "--plugin", "filed.py")
+    assert sorted(trial["status"] for trial in report["trials"]) == [
+        "failed",
+        "finished",
+    ]
+
+
+@pytest.mark.slow
 def test_data_that_becomes_unreadable_ends_the_sweep(call, monkeypatch):
     batch_at = ArrayDataset.batch_at
 

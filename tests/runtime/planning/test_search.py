@@ -138,3 +138,11 @@ def test_only_an_equal_time_is_about_as_fast():
     text = MLP.replace("hardware {", "hardware { price = 900000 USD/h;")
     dearer = alter_run(seconds=0.5, money=3)
     assert "costs" in explain(same, text, goal=Goal("money"), change=dearer)
+
+
+def test_a_reason_names_the_engine_if_it_is_another():
+    def on_actors(candidate):
+        [run] = alter_run("transfers", seconds=2)(candidate).runs
+        return candidate._replace(runs=[run._replace(engine="actors")])
+
+    assert explain(("none", "none"), change=on_actors).endswith("(--engine actors)")

@@ -330,6 +330,16 @@ def test_data_that_go_away_end_the_run_with_all_steps_saved(tmp_path):
     assert params_of(tmp_path, 20).tobytes() == final_params(20).tobytes()
 
 
+def test_an_exception_of_the_users_data_is_raised_with_all_steps_saved(tmp_path):
+    class Faulty(Numbers):
+        def batch_at(self, step):
+            return super().batch_at(step) if step < 7 else {}["oops"]
+
+    with pytest.raises(KeyError, match="oops"):
+        run(tmp_path, TrainingSchedule(20), data=Faulty())
+    assert saved(tmp_path) == (7,)
+
+
 def test_data_that_are_never_there_leave_nothing(tmp_path):
     with pytest.raises(RunError, match=r"byte 7.*; nothing was saved yet"):
         run(tmp_path, TrainingSchedule(20), data=Leaving(0))

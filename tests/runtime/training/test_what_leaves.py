@@ -12,6 +12,7 @@ from diamond.dsl.load import load_text
 from diamond.runtime.console.progress import UNKNOWN_WORK, NoProgress
 from diamond.runtime.training.backends import MeshEngine
 from diamond.runtime.training.loss_tracker import LossTracker
+from diamond.runtime.training.schedule import TrainingSchedule
 from diamond.runtime.training.skipped_batches import NonFiniteError
 from tests.runtime.fakes import Drift
 
@@ -52,9 +53,8 @@ def test_no_loss_of_too_few_steps_leaves():
     sent, records = [], []
     peers = SimpleNamespace(all_gather=lambda value: sent.append(value) or [value])
     log = SimpleNamespace(write=records.append)
-    tracker = LossTracker(
-        Drift(), log, NoProgress(), peers, 2, 2, UNKNOWN_WORK, min_steps=3
-    )
+    schedule = TrainingSchedule(6, log_every=2, min_loss_steps=3)
+    tracker = LossTracker(Drift(), log, NoProgress(), peers, 2, schedule, UNKNOWN_WORK)
     for step, loss in enumerate([1.0, 2.0, 3.0, 6.0, 7.0, np.nan], 1):
         tracker.add(step, {"loss": np.array([loss])})
     with pytest.raises(NonFiniteError, match="step 6"):
