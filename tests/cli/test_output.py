@@ -20,7 +20,7 @@ class Terminal(io.StringIO):
 @pytest.fixture(autouse=True)
 def _narrow(monkeypatch):
     size = os.terminal_size((44, 20))
-    monkeypatch.setattr(output.shutil, "get_terminal_size", lambda: size)
+    monkeypatch.setattr(output.shutil, "get_terminal_size", lambda **_: size)
 
 
 def test_long_lines_are_broken_between_words() -> None:
