@@ -179,7 +179,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 pytest_runtest_setup = pytest_runtest_call  # fixtures train, too
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def own_words(monkeypatch: pytest.MonkeyPatch) -> None:
     """Forgets the words that a test adds to the language."""
     for family in ("model", "loss", "data"):
