@@ -69,6 +69,14 @@ class SequenceGroup(DeviceGroup):
         # This must match `make_zigzag_order`, which arranges the batch on the host.
         return jnp.concatenate([take_chunk(rank), take_chunk(num_chunks - 1 - rank)])
 
+    def gather_tokens(self, x: jax.Array) -> jax.Array:
+        """Gathers `[examples, tokens / N]` to `[examples, tokens]`, in text order."""
+        with jax.named_scope(self.scope):
+            x = jax.lax.all_gather(x, self.axis, axis=1, tiled=True)
+        if self.method == "all_to_all":
+            return x
+        return x[:, np.argsort(make_zigzag_order(x.shape[1], self.size))]
+
     def attend(
         self, q: jax.Array, k: jax.Array, v: jax.Array, attend_locally: AttentionFn
     ) -> jax.Array:

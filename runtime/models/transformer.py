@@ -22,6 +22,7 @@ from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.layers.token_blocks import is_long
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.attention import Attention, unstack
 from diamond.runtime.models.blocks import apply_blocks
@@ -95,6 +96,23 @@ def lookup_embeddings(
     return group.sum_over_group(vectors).astype(dtype)
 
 
+def find_documents(
+    tokens: jax.Array, separator: int | None, sequence_group: SequenceGroup | None
+) -> jax.Array | None:
+    """Numbers the documents of each example. Returns None without a separator.
+
+    The ids cover the whole sequence, `[examples, tokens]`, also where a device has only
+    some of its tokens. They are gathered once, so that no block has to send them.
+    """
+    if separator is None:
+        return None
+    is_separator = tokens == separator
+    if sequence_group is not None:
+        is_separator = sequence_group.gather_tokens(is_separator)
+    # The cumsum is exclusive, so a separator belongs to the document it ends.
+    return jnp.cumsum(is_separator, axis=1) - is_separator
+
+
 class BlockBase(nnx.Module):
     """The attention, norms and dropout shared by dense and sparse (MoE) blocks."""
 
@@ -139,8 +157,14 @@ class EmbedAndHead(nnx.Module):
     """
 
     def __init__(
-        self, config: Transformer, vocab_size: int, axes: ModelAxes = UNSHARDED
+        self,
+        config: Transformer,
+        vocab_size: int,
+        axes: ModelAxes = UNSHARDED,
+        *,
+        separator: int | None = None,
     ) -> None:
+        self.separator = separator
         width = config.width
         local_vocab_size = axes.local_size("vocab", vocab_size)
         self.vocab_group = axes.tensor if local_vocab_size != vocab_size else None
@@ -209,7 +233,6 @@ class TransformerModule(EmbedAndHead):
             inside `shard_map`, and returns logits for its local tokens and vocabulary.
         remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
         separator: If set, an end-of-document token that attention does not cross.
-            Not supported with sequence parallelism, which `check_separator` rejects.
     """
 
     def __init__(
@@ -221,9 +244,8 @@ class TransformerModule(EmbedAndHead):
         remat: str = "none",
         separator: int | None = None,
     ) -> None:
-        super().__init__(config, vocab_size, axes)
+        super().__init__(config, vocab_size, axes, separator=separator)
         self.remat = remat
-        self.separator = separator
         self.blocks = nnx.List(
             TransformerBlock(config, axes) for _ in range(config.layers)
         )
@@ -237,11 +259,7 @@ class TransformerModule(EmbedAndHead):
     ) -> jax.Array:
         """Returns the last block's output. See `apply_blocks` for `may_loop`."""
         x = self.embed_tokens(tokens)
-        document_ids = None
-        if self.separator is not None:
-            is_separator = tokens == self.separator
-            # The cumsum is exclusive, so a separator belongs to the document it ends.
-            document_ids = jnp.cumsum(is_separator, axis=1) - is_separator
+        document_ids = find_documents(tokens, self.separator, self.sequence_group)
         x, _ = apply_blocks(
             self, lambda block, x: (block(x, document_ids), None), x, may_loop
         )
