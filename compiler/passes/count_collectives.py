@@ -137,9 +137,10 @@ def _trace_clipping(plan: Plan, max_norm: float) -> list[_Collective]:
 
 def _trace_optimizer(plan: Plan, task: Task, param_shapes: Any) -> list[_Collective]:
     """Returns what an optimizer sends that needs more than a device's own shards."""
-    if task.sharded_optimizer is None or not any(t.cuts for t in plan.tensors):
+    for_shards = task.optimizer_traits.for_shards
+    if for_shards is None or not any(t.cuts for t in plan.tensors):
         return []
-    optimizer = task.sharded_optimizer(ParamLayout(plan.axes, plan.tensors))
+    optimizer = for_shards(ParamLayout(plan.axes, plan.tensors))
     treedef = jax.tree.structure(param_shapes)
     shards = jax.tree.unflatten(treedef, to_shapes(plan.local_tensors))
     state = jax.eval_shape(optimizer.init, shards)

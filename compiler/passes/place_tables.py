@@ -23,7 +23,7 @@ def place_tables(plan: Plan, task: Task, batch_shard: BatchShapes) -> Plan:
     if axis is None:
         return plan
     assert isinstance(axis.strategy, Rows)
-    if task.user_optimizer is not None:
+    if plan.optimizer is None:
         raise ValueError(
             "`rows` updates only the rows of a batch, and cannot tell whether that "
             "suits an optimizer from Python: name `sgd`, `adagrad` or `adam` in the "

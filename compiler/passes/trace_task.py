@@ -95,7 +95,7 @@ def plan_scheme(scheme: Scheme, task: Task, batch_shapes: BatchShapes) -> Plan:
     """
     batch_size = next(iter(batch_shapes.values())).shape[0]
     plan = begin_plan(scheme, batch_size, task.site_examples)
-    plan = follow_rate(plan, task.learning_rate)
+    plan = follow_rate(plan, task.optimizer_traits.learning_rate)
     batch_shard = _shard_examples(plan, batch_shapes)
     check_consolidation(plan.axes, task, batch_shapes)
     for _, all_reduce in iter_phases(scheme, AllReduce):
@@ -187,16 +187,19 @@ def _trace_shapes(
     params = trace_init(task.init)
     tensors = _flatten_to_specs(params, task.dims)
     is_stacked = task.pipeline_parts is not None
+    traits = task.optimizer_traits
+    if traits.opaque is not None:
+        plan = replace(plan, optimizer=None)
     if (paths := task.exchanged) is not None:
         tensors = tuple(replace(t, needs_gradient=t.path in paths) for t in tensors)
-    elif task.mask_trained is not None:
-        pairs = zip(tensors, jax.tree.leaves(task.mask_trained(params)), strict=True)
+    elif traits.mask_trained is not None:
+        pairs = zip(tensors, jax.tree.leaves(traits.mask_trained(params)), strict=True)
         tensors = tuple(replace(t, needs_gradient=m, is_updated=m) for t, m in pairs)
-    elif task.user_optimizer is not None:  # Built-in optimizers freeze nothing.
+    elif traits.opaque is not None:
         # With adapters, the base weights are constants of the loss and do not
         # contribute to the clipping norm.
         clip = None if scheme.train.adapt else scheme.train.clip
-        optimizer = with_clipping(task.user_optimizer, clip, ())
+        optimizer = with_clipping(traits.opaque, clip, ())
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
     plan = replace(plan, tensors=shard_tensors(tensors, plan.axes))
@@ -206,18 +209,16 @@ def _trace_shapes(
 
     owned_shapes = _find_owned_shapes(scheme, plan, params)
     strategy = _describe_strictest_sharding(scheme)
-    if task.user_optimizer and strategy and task.sharded_optimizer is None:
+    if traits.opaque and strategy:
         check_elementwise(
-            task.user_optimizer, params, owned_shapes, strategy, is_stacked=is_stacked
+            traits.opaque, params, owned_shapes, strategy, is_stacked=is_stacked
         )
     optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
     variables = trace_init(get_variables_init(task))
     stored_shapes = _replace_shapes(params, list_stored_tensors(plan))
-    has_user_optimizer = task.user_optimizer is not None and not task.is_optimizer_named
     return replace(
         plan,
         traffic=count_collectives(plan, task, stored_shapes, variables, device_batch),
-        optimizer=None if has_user_optimizer else plan.optimizer,
         optimizer_tensors=_flatten_to_specs(optimizer_state),
         optimizer_bytes=count_bytes(optimizer_state),
         batch_bytes=count_bytes(device_batch),

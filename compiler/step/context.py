@@ -160,8 +160,8 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     sharding_axes = find_param_sharding_axes(plan.axes, plan.tensors)
     needs_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = task.optimizer
-    if task.sharded_optimizer is not None:
-        optimizer = task.sharded_optimizer(ParamLayout(plan.axes, plan.tensors))
+    if for_shards := task.optimizer_traits.for_shards:
+        optimizer = for_shards(ParamLayout(plan.axes, plan.tensors))
     optimizer = with_clipping(optimizer, plan.clip, sharding_axes, needs_gradient)
     return StepContext(
         plan=plan,

@@ -136,6 +136,28 @@ class Predictions(NamedTuple):
     are_logits: bool
 
 
+class OptimizerTraits(NamedTuple):
+    """What is known of a task's optimizer, and what else it can do.
+
+    Attributes:
+        opaque: The optimizer for separate blocks, if only tracing it can tell what it
+            freezes and whether it suits shards. None if the scheme describes it.
+        for_shards: Builds it for a device that updates shards, with the same state.
+            None if it serves as it is, and must then be elementwise.
+        rebuild: Builds it for a layout of shards, or None, with other `Numbers`.
+        mask_trained: Maps parameters to a tree that is False for the frozen ones.
+        learning_rate: Its schedule, if an adaptive period follows it.
+        describe: Returns what `explain` says of it.
+    """
+
+    opaque: optax.GradientTransformation | None = None
+    for_shards: OptimizerFactory | None = None
+    rebuild: Callable[..., optax.GradientTransformation] | None = None
+    mask_trained: Callable[[Params], Any] | None = None
+    learning_rate: optax.Schedule | None = None
+    describe: Callable[[], str] = str
+
+
 class Task(NamedTuple):
     """A model, a loss and an optimizer as device-agnostic pure functions.
 
@@ -154,14 +176,7 @@ class Task(NamedTuple):
             if the model has no sharded implementation.
         has_block_loop: Whether the training loss reads the parameters under `blocks`
             only through `scan_blocks`, and honors `configure_loop`.
-        user_optimizer: The user's transformation of the module's pytree, from which
-            `optimizer` is derived. None if the scheme names the optimizer.
-        is_optimizer_named: Whether `user_optimizer` only freezes some parameters and
-            leaves the rest to the optimizer named in the scheme.
-        sharded_optimizer: Builds `optimizer` for a device that updates shards, with the
-            same state. None if `optimizer` serves, which must then be elementwise.
-        mask_trained: Maps parameters to a tree that is False for the frozen ones. If
-            None, they are found by tracing `user_optimizer`.
+        optimizer_traits: What is known of `optimizer`, and what else it can do.
         pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
             the axes that pool batch statistics. If set, the parameters of the model's
             blocks are stacked.
@@ -193,12 +208,9 @@ class Task(NamedTuple):
             with sharded `ShapeDtypeStruct`s.
         exchanged: The only parameters that have a gradient, by path, if the host
             updates the others between steps.
-        learning_rate: The schedule of `optimizer`, if an adaptive period follows it.
         tables: The paths of the embedding tables. In place of each, the losses accept
             a `RowSubset`.
         row_finder: `make_task_finder`, for an engine that must not import the compiler.
-        named_optimizer: Builds `optimizer` anew for a layout of shards, or None, with
-            some of its numbers replaced. None if the optimizer comes from Python.
     """
 
     init: Callable[[jax.Array], Params]
@@ -210,8 +222,7 @@ class Task(NamedTuple):
     module: Callable[[Params], Any] | None = None
     export: Callable[[Params], Any] = lambda params: params
     sharded_loss: Callable[[ModelAxes], LossFn] | None = None
-    user_optimizer: optax.GradientTransformation | None = None
-    is_optimizer_named: bool = False
+    optimizer_traits: OptimizerTraits = OptimizerTraits()
     pipeline_parts: Callable[..., PipelineParts] | None = None
     predictions: Predictions | None = None
     routed_loss: Callable[[Params, Batch, TokenGroups], jax.Array] | None = None
@@ -228,12 +239,8 @@ class Task(NamedTuple):
     variables: ModelVariables | None = None
     load_weights: Callable[[Params], Params] | None = None
     has_block_loop: bool = False
-    mask_trained: Callable[[Params], Any] | None = None
-    sharded_optimizer: OptimizerFactory | None = None
     exchanged: tuple[str, ...] | None = None
-    learning_rate: optax.Schedule | None = None
     tables: tuple[str, ...] = ()
-    named_optimizer: Callable[..., optax.GradientTransformation] | None = None
     row_finder: Callable[..., Callable[[Any], dict[str, Any]]] | None = None
 
     @property
@@ -248,7 +255,8 @@ class Task(NamedTuple):
 
     def with_optimizer(self, optimizer: optax.GradientTransformation) -> "Task":
         """Returns the task with one optimizer for whole parameters and for shards."""
-        return self._replace(optimizer=optimizer, sharded_optimizer=None)
+        traits = self.optimizer_traits._replace(for_shards=None)
+        return self._replace(optimizer=optimizer, optimizer_traits=traits)
 
     def abstract_params(self) -> Params:
         """Returns the parameters' shapes and dtypes without initializing them."""

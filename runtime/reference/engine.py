@@ -104,7 +104,7 @@ class ReferenceEngine:
         self.num_models = axis.size if axis else 1
         self._has_stepped = False
         self._periods = periods.Periods(
-            self.axes, task.learning_rate, scheme.train.steps
+            self.axes, task.optimizer_traits.learning_rate, scheme.train.steps
         )
 
     def init(self, key: jax.Array) -> ReferenceState:

@@ -19,8 +19,6 @@ import jax
 import optax
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
-from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.lookups import make_task_finder
 from diamond.compiler.step.mean import Mean
@@ -29,20 +27,16 @@ from diamond.compiler.step.task import (
     PREDICTED,
     Batch,
     ModelVariables,
-    Numbers,
     Params,
     Predictions,
     Task,
     TokenGroups,
-    trace_init,
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.metrics import Perplexity
-from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
-from diamond.runtime.models.adapters import mask_adapters, restrict_to_adapters
 from diamond.runtime.models.factored_logits import FactoredLogits
 from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.mixture import apply_with_metrics, apply_with_penalty
@@ -62,11 +56,6 @@ from diamond.runtime.tasks.metrics import (
     measure_log_loss,
     report_means,
 )
-from diamond.runtime.tasks.optimizers import (
-    build_optimizer_for,
-    check_mask,
-    check_user_optimizer,
-)
 from diamond.runtime.tasks.precision import (
     check_dtypes,
     loss_in_bf16,
@@ -74,6 +63,7 @@ from diamond.runtime.tasks.precision import (
     widen_init,
     widen_to_fp64,
 )
+from diamond.runtime.tasks.task_optimizer import make_optimizer
 from diamond.runtime.tasks.user_measure import measure_values, report_values
 
 # Returns one device's shard of a model that is split over mesh axes, and its loss.
@@ -105,36 +95,7 @@ def build_task(
     Raises:
         ValueError: If the optimizer or precision is incompatible with the parameters.
     """
-    is_optimizer_named = optimizer is None
-    joins_shards = is_optimizer_named and train.optimizer.name in JOINS_SHARDS
-
-    def build_named(
-        layout: ParamLayout | None = None, numbers: Numbers | None = None
-    ) -> optax.GradientTransformation:
-        call, steps = train.optimizer, train.steps
-        named = build_optimizer_for(call, steps, model.dims, layout, numbers)
-        return named if train.adapt is None else restrict_to_adapters(named)
-
-    def rebuild(layout: ParamLayout | None, numbers: Numbers) -> Any:
-        """Returns `tx` with other numbers."""
-        named = build_named(layout, numbers)
-        is_by_blocks = num_stacked and train.adapt is not None and not joins_shards
-        return vmap_over_blocks(named, num_stacked) if is_by_blocks else named
-
-    if train.adapt is not None:
-        # LoRA fine-tuning freezes everything except the adapters.
-        optimizer = restrict_to_adapters(optimizer) if optimizer else build_named()
-    if optimizer is None:
-        tx = build_named()
-        check_mask(train.optimizer, trace_init(model.init))
-    elif joins_shards:  # It reads stacked blocks by the names of their dims.
-        tx = optimizer
-    else:
-        # A user's optimizer is written for separate blocks, not for stacked ones.
-        tx = vmap_over_blocks(optimizer, num_stacked) if num_stacked else optimizer
-        if not is_optimizer_named:  # `build_optimizer` has tried the scheme's.
-            check_user_optimizer(tx, trace_init(model.init))
-
+    tx, traits = make_optimizer(train, model, optimizer, num_stacked)
     check_dtypes(model, train.precision)
     if loss is None:
         task = _build_with_scheme_loss(train, model, tx, inputs)
@@ -143,15 +104,8 @@ def build_task(
     if train.precision == "fp64":
         task = task._replace(init=widen_init(task.init))
     task = add_model_variables(task, train, model, loss, make_shard, inputs)
-    if train.adapt is not None and is_optimizer_named:  # A user's may freeze more.
-        task = task._replace(mask_trained=mask_adapters)
     return task._replace(
-        tables=model.tables,
-        row_finder=make_task_finder,
-        user_optimizer=optimizer,
-        is_optimizer_named=is_optimizer_named,
-        sharded_optimizer=build_named if joins_shards else None,
-        named_optimizer=rebuild if is_optimizer_named else None,
+        tables=model.tables, row_finder=make_task_finder, optimizer_traits=traits
     )
 
 

@@ -24,9 +24,6 @@ from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.legality.parallelism.pipeline_module import check_module_parts
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.roles import (
-    find_adaptive_period,
-    find_rate_schedule,
-    has_population,
     iter_active_strategies,
 )
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
@@ -37,7 +34,6 @@ from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.built_in import find_experts, make_built_in_task
 from diamond.runtime.tasks.losses import LossFn, make_model_loss
-from diamond.runtime.tasks.optimizers import build_schedule
 from diamond.runtime.tasks.pipeline_checks import (
     check_stages,
     describe_parts,
@@ -45,9 +41,9 @@ from diamond.runtime.tasks.pipeline_checks import (
 )
 from diamond.runtime.tasks.precision import make_precision_casts
 from diamond.runtime.tasks.targets import balance_classes
+from diamond.runtime.tasks.task_optimizer import expose_optimizer
 from diamond.runtime.tasks.tracing import inspect_module
 from diamond.runtime.tasks.user_pipeline import make_stage_parts, split_module
-from diamond.runtime.tasks.varied import vary_task
 
 
 @pause_collector()
@@ -128,11 +124,7 @@ def make_task(
             scheme.train, functionalize(model), loss, optimizer, inputs=inputs
         )
         task = assign_dim_names(scheme, task)
-    rate = find_adaptive_period(scheme) and find_rate_schedule(scheme)
-    if rate and (optimizer is None or task.is_optimizer_named):
-        task = task._replace(learning_rate=build_schedule(rate, scheme.train.steps))
-    if has_population(scheme):
-        task = vary_task(task, scheme.train.optimizer, (x.path for x in scheme.vary))
+    task = expose_optimizer(task, scheme)
     # Federated averaging can weight each site (data owner) by its number of examples.
     sites = data.counts if isinstance(data, SiteDataset) else ()
     return task._replace(site_examples=tuple(site.num_train for site in sites))

@@ -33,18 +33,19 @@ def vary_task(task: Task, optimizer: Call, paths: Iterable[str]) -> Task:
     paths = tuple(paths)
     if not paths:
         return task
-    if task.named_optimizer is None:
+    traits = task.optimizer_traits
+    if traits.rebuild is None:
         raise ValueError(
             f"`{paths[0]}` varies, but an optimizer from Python replaces the scheme's: "
             "pass none, and write it in the scheme's `train`"
         )
-    named = task.named_optimizer
+    named = traits.rebuild
 
     def build(layout: ParamLayout | None = None) -> optax.GradientTransformation:
         return vary_optimizer(functools.partial(named, layout), optimizer, paths)
 
-    sharded = None if task.sharded_optimizer is None else build
-    return task._replace(optimizer=build(), sharded_optimizer=sharded)
+    traits = traits._replace(for_shards=build if traits.for_shards else None)
+    return task._replace(optimizer=build(), optimizer_traits=traits)
 
 
 def vary_optimizer(

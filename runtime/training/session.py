@@ -71,7 +71,6 @@ from diamond.runtime.sums.columns import COLUMNS
 from diamond.runtime.sums.explain import describe_passes, rewrite_equations
 from diamond.runtime.sums.passes import Passes
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
-from diamond.runtime.tasks.muon.matrices import describe_muon
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.loading import began_in_format_1, build_task, load_data
@@ -167,8 +166,7 @@ class Session:
             sections.append(describe_parties(self.scheme.data))
         sections.append(describe_reading(self.data.fingerprint.preprocessing))
         sections.append(describe_pushes(self.scheme, self.plan))
-        if self.scheme.train.optimizer.name == "muon" and self.task.is_optimizer_named:
-            sections.append(describe_muon(self.task.dims, self.task.abstract_params()))
+        sections.append(self.task.optimizer_traits.describe())
         axis = find_site_axis(self.scheme)
         data = self.data
         if axis is not None and isinstance(data, SiteDataset) and self._has_sites:

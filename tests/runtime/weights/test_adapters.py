@@ -5,6 +5,7 @@ import shutil
 
 import jax
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 
@@ -58,8 +59,8 @@ def root(tmp_path_factory):
 def test_the_mask_of_adapters_freezes_what_tracing_the_optimizer_finds(strategy):
     scheme = make_scheme(STRATEGIES[strategy], pretrained=None, clip=1.0)
     program = diamond.compile(scheme)
-    assert program.task.mask_trained is not None
-    unmasked = program.task._replace(mask_trained=None)
+    assert program.task.optimizer_traits.opaque is None
+    unmasked = diamond.compile(scheme, optimizer=optax.adam(1e-3)).task
     traced = plan_scheme(scheme, unmasked, program.executables.batch_shapes)
     assert program.plan.tensors == traced.tensors
     assert {tensor.is_frozen for tensor in traced.tensors} == {True, False}
