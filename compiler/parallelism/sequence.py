@@ -19,7 +19,8 @@ Cost: let P = `examples * tokens/N * width * itemsize` be the bytes of q per dev
 block, `ring` sends 2 (N-1) P forward and 4 (N-1) P backward (k, v, and their gradients
 in at least fp32), and `all_to_all` sends 4 (N-1)/N P in each pass. Grouped-query
 attention scales key and value traffic by `kv_heads / heads`. The gradient all-reduce
-adds 2 V (N-1)/N per step, for V bytes of parameters updated per device.
+adds 2 V (N-1)/N per step, for V bytes of parameters updated per device. A
+`separator` adds one all-gather of a byte per token.
 
 Special cases: the result equals single-device training.
 
@@ -42,7 +43,7 @@ from numpy.typing import NDArray
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
 
-AttentionFn = Callable[[jax.Array, jax.Array, jax.Array], jax.Array]
+AttentionFn = Callable[[jax.Array, jax.Array, jax.Array, jax.Array | None], jax.Array]
 
 
 @dataclass(frozen=True)
@@ -57,6 +58,8 @@ class SequenceGroup(DeviceGroup):
 
     def select_local(self, rows: jax.Array) -> jax.Array:
         """Slices `[tokens, ...]` down to this device's `[tokens / N, ...]`."""
+        if self.method == "all_to_all":
+            return super().select_local(rows)
         rank = self.rank
         num_chunks = count_token_chunks(self.size, self.method)
         chunk_size = len(rows) // num_chunks
@@ -64,8 +67,6 @@ class SequenceGroup(DeviceGroup):
         def take_chunk(index: jax.Array) -> jax.Array:
             return jax.lax.dynamic_slice_in_dim(rows, index * chunk_size, chunk_size)
 
-        if self.method == "all_to_all":
-            return take_chunk(rank)
         # This must match `make_zigzag_order`, which arranges the batch on the host.
         return jnp.concatenate([take_chunk(rank), take_chunk(num_chunks - 1 - rank)])
 
@@ -78,7 +79,12 @@ class SequenceGroup(DeviceGroup):
         return x[:, np.argsort(make_zigzag_order(x.shape[1], self.size))]
 
     def attend(
-        self, q: jax.Array, k: jax.Array, v: jax.Array, attend_locally: AttentionFn
+        self,
+        q: jax.Array,
+        k: jax.Array,
+        v: jax.Array,
+        attend_locally: AttentionFn,
+        document_ids: jax.Array | None = None,
     ) -> jax.Array:
         """Computes causal attention of the local queries over the full sequence.
 
@@ -87,15 +93,17 @@ class SequenceGroup(DeviceGroup):
             k: Keys, `[examples, local_tokens, kv_heads, head_dim]`.
             v: Values, with the same shape as `k`.
             attend_locally: Single-device attention, used by `all_to_all` only.
+            document_ids: Optional ids of the whole sequence, `[examples, tokens]`.
 
         Returns:
             The attention output, with the same shape as `q`.
         """
         if self.method == "ring":
-            return ring_attention(q, k, v, self)
+            return ring_attention(q, k, v, self, document_ids)
         # [examples, tokens / N, heads, d] -> [examples, tokens, heads / N, d] and back.
         q, k, v = (self.all_to_all(x, split_dim=2, concat_dim=1) for x in (q, k, v))
-        return self.all_to_all(attend_locally(q, k, v), split_dim=1, concat_dim=2)
+        out = attend_locally(q, k, v, document_ids)
+        return self.all_to_all(out, split_dim=1, concat_dim=2)
 
 
 def make_zigzag_order(num_tokens: int, num_devices: int) -> NDArray[np.int64]:

@@ -90,8 +90,7 @@ class Attention(nnx.Module):
 
         Args:
             x: Activations, `[examples, tokens, width]`.
-            document_ids: Optional ids, `[examples, tokens]`. Tokens attend only
-                within their document. Not supported with sequence parallelism.
+            document_ids: From `find_documents`. Tokens attend within their document.
         """
         if self.is_grouped:
             q = self.q(x)
@@ -105,8 +104,7 @@ class Attention(nnx.Module):
             k = apply_rope(k, self.sequence_group, self.freqs)
         attend = partial(causal_attention, window=self.window)
         if self.sequence_group is not None:
-            assert document_ids is None, "rejected by `check_separator`"
-            return self.out(self.sequence_group.attend(q, k, v, attend))
+            return self.out(self.sequence_group.attend(q, k, v, attend, document_ids))
         return self.out(attend(q, k, v, document_ids))
 
 

@@ -77,6 +77,25 @@ def make_shared_key(key: jax.Array) -> jax.Array:
     return shared
 
 
+def sample_uniform_at(
+    key: jax.Array, num_examples: int, offsets: jax.Array
+) -> jax.Array:
+    """Returns what `jax.random.uniform` puts at some flat offsets of each example.
+
+    Threefry hashes each element's offset just as `fold_in` does, so a device can draw
+    its shard of an array without the work and the memory for the rest.
+    """
+    data = jax.random.key_data(key)
+    key = jax.random.wrap_key_data(data[:KEY_WORDS], impl="threefry2x32")
+    indices = data[KEY_WORDS] + jnp.arange(num_examples, dtype=jnp.uint32)
+    fold_each = jax.vmap(jax.random.fold_in, (None, 0))
+    keys = jax.vmap(fold_each, (0, None))(fold_each(key, indices), offsets)
+    high, low = jnp.unstack(jax.random.key_data(keys), axis=-1)
+    info = jnp.finfo(jnp.result_type(float))
+    bits = high ^ low if info.bits == 32 else high.astype(jnp.uint64) << 32 | low
+    return (bits >> (info.bits - int(info.nmant))).astype(float) * float(info.eps)
+
+
 @functools.cache
 def _define_impl(num_examples: int | None) -> Hashable:
     """Defines a PRNG whose key data is a threefry key followed by `first_index`.

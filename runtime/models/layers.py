@@ -21,6 +21,7 @@ from diamond.compiler.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.runtime.models.example_keys import sample_uniform_at
 from diamond.runtime.models.initial_noise import sample_normal
 
 Dims = tuple[str, ...]
@@ -196,6 +197,20 @@ def add_in_fp32(x: jax.Array, y: jax.Array) -> jax.Array:
     The gradient of a broadcast `y` sums over all rows, which is inaccurate in bf16.
     """
     return (widen_to_fp32(x) + widen_to_fp32(y)).astype(x.dtype)
+
+
+def apply_dropout(
+    layer: nnx.Dropout | None, x: jax.Array, group: DeviceGroup | None
+) -> jax.Array:
+    """Applies any dropout with the mask of one device, even if `group` splits dim 1."""
+    if layer is None or group is None or layer.deterministic:
+        return x if layer is None else layer(x)
+    assert layer.rngs is not None
+    rows = group.select_local(jnp.arange(x.shape[1] * group.size, dtype=jnp.uint32))
+    row_size = math.prod(x.shape[2:])
+    offsets = rows[:, None] * row_size + jnp.arange(row_size, dtype=jnp.uint32)[None]
+    draws = sample_uniform_at(layer.rngs(), len(x), offsets.ravel()).reshape(x.shape)
+    return jnp.where(draws < 1 - layer.rate, x / (1 - layer.rate), 0)
 
 
 class RmsNorm(nnx.Module):

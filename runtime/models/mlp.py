@@ -13,7 +13,12 @@ from flax import nnx
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.dsl.vocabulary.models import Mlp
-from diamond.runtime.models.layers import Dense, make_channel_norms, make_head
+from diamond.runtime.models.layers import (
+    Dense,
+    apply_dropout,
+    make_channel_norms,
+    make_head,
+)
 
 ACTIVATIONS = {
     "relu": jax.nn.relu,
@@ -69,6 +74,5 @@ class MlpModule(nnx.Module):
             if self.norms is not None:
                 x = self.norms[index](x)
             x = ACTIVATIONS[self.activation](x)
-            if self.drop is not None:
-                x = self.drop(x)
+            x = apply_dropout(self.drop, x, layer.column_group)
         return self.head(x)

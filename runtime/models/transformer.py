@@ -31,6 +31,7 @@ from diamond.runtime.models.layers import (
     NORMS,
     Dense,
     add_in_fp32,
+    apply_dropout,
     make_head,
     make_normal_param,
 )
@@ -130,7 +131,7 @@ class BlockBase(nnx.Module):
 
     def apply_dropout(self, x: jax.Array) -> jax.Array:
         """Applies dropout, if configured."""
-        return x if self.drop is None else self.drop(x)
+        return apply_dropout(self.drop, x, self.attention.sequence_group)
 
 
 class TransformerBlock(BlockBase):
@@ -199,7 +200,7 @@ class EmbedAndHead(nnx.Module):
                 positions = self.places[: num_local_tokens * self.sequence_group.size]
                 positions = self.sequence_group.select_local(positions)
             x = add_in_fp32(x, positions)
-        return x if self.drop is None else self.drop(x)
+        return apply_dropout(self.drop, x, self.sequence_group)
 
     def compute_logits(self, x: jax.Array) -> jax.Array:
         """Maps `[examples, tokens, width]` to `[examples, tokens, local_vocab]`."""

@@ -21,7 +21,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.custom_derivatives import custom_vjp
-from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.layers.online_softmax import (
     HIDDEN_SCORE,
@@ -44,6 +43,9 @@ from diamond.compiler.parallelism.layers.token_blocks import (
 )
 
 T = TypeVar("T")
+# The document ids of the queries and of the keys, `[examples, tokens]`, or two Nones.
+Documents = tuple[Any, Any]
+NO_DOCUMENTS = None, None
 _RESIDUAL_TOKEN_DIMS = (1, 2, 1, 2)  # for the fields of `QueryResiduals`
 
 
@@ -79,7 +81,7 @@ class _Tiling(NamedTuple):
         return state
 
     def make_mask(
-        self, row: jax.Array, column: jax.Array, document_ids: jax.Array | None
+        self, row: jax.Array, column: jax.Array, documents: Documents
     ) -> jax.Array:
         """Returns which keys of block `column` the queries of block `row` see."""
         offsets = jnp.arange(self.block_size, dtype=jnp.int32)
@@ -89,9 +91,9 @@ class _Tiling(NamedTuple):
         is_visible = keys <= queries if self.is_causal else keys < self.num_tokens
         if self.window is not None and self.window < self.num_tokens:
             is_visible &= keys > queries - self.window
-        if document_ids is not None:
-            query_ids = read_block(document_ids, row, self.block_size, 1)
-            key_ids = read_block(document_ids, column, self.block_size, 1)
+        if documents[0] is not None:
+            query_ids = read_block(documents[0], row, self.block_size, 1)
+            key_ids = read_block(documents[1], column, self.block_size, 1)
             is_visible &= query_ids[:, None, :, None] == key_ids[:, None, None, :]
         return is_visible
 
@@ -137,7 +139,7 @@ def _forward(
     window: int | None,
 ) -> tuple[jax.Array, tuple[Any, ...]]:
     tiling = _make_tiling(q, True, window)
-    sums = _attend_tiles(tiling, scale_by_head_dim(q), k, v, document_ids)
+    sums = _attend_tiles(tiling, scale_by_head_dim(q), k, v, (document_ids,) * 2)
     out, lse = sums.normalize(v.dtype)
     return out, (q, k, v, document_ids, out, lse)
 
@@ -148,7 +150,7 @@ def _backward(
     q, k, v, document_ids, out, lse = residuals
     queries = make_query_residuals(q, out, lse, d_out)
     tiling = _make_tiling(q, True, window)
-    dq, (dk, dv) = _attend_tiles_vjp(tiling, queries, k, v, document_ids)
+    dq, (dk, dv) = _attend_tiles_vjp(tiling, queries, k, v, (document_ids,) * 2)
     dq = scale_by_head_dim(dq)
     return dq.astype(q.dtype), dk.astype(k.dtype), dv.astype(v.dtype), None
 
@@ -157,51 +159,61 @@ blockwise_attention.defvjp(_forward, _backward)
 
 
 def attend_chunk(
-    q: jax.Array, k: jax.Array, v: jax.Array, *, is_causal: bool = False
+    q: jax.Array,
+    k: jax.Array,
+    v: jax.Array,
+    documents: Documents = NO_DOCUMENTS,
+    *,
+    is_causal: bool = False,
 ) -> SoftmaxSums:
     """Like `attend_block`, for equally many queries and keys, however many they are.
 
     `is_causal` masks future tokens, for a chunk that attends to itself.
     """
     if not is_long(q.shape[1]):
-        return attend_block(q, k, v, _make_causal_mask(q) if is_causal else None)
-    sums: SoftmaxSums = _attend_tiles(_make_tiling(q, is_causal), q, k, v, None)
+        return attend_block(q, k, v, _make_chunk_mask(q, documents, is_causal))
+    sums: SoftmaxSums = _attend_tiles(_make_tiling(q, is_causal), q, k, v, documents)
     return sums
 
 
 def attend_chunk_vjp(
-    residuals: QueryResiduals, k: jax.Array, v: jax.Array, *, is_causal: bool = False
+    residuals: QueryResiduals,
+    k: jax.Array,
+    v: jax.Array,
+    documents: Documents = NO_DOCUMENTS,
+    *,
+    is_causal: bool = False,
 ) -> tuple[jax.Array, KeyValue]:
     """Returns one chunk pair's contribution to the gradients, `(dq, (dk, dv))`."""
     q = residuals.q
     if not is_long(q.shape[1]):
-        is_visible = _make_causal_mask(q) if is_causal else None
+        is_visible = _make_chunk_mask(q, documents, is_causal)
         return attend_block_vjp(residuals, k, v, is_visible)
-    dq, dkv = _attend_tiles_vjp(_make_tiling(q, is_causal), residuals, k, v, None)
+    dq, dkv = _attend_tiles_vjp(_make_tiling(q, is_causal), residuals, k, v, documents)
     return dq, dkv
 
 
-def _make_causal_mask(q: jax.Array) -> NDArray[np.bool_]:
-    return np.tril(np.ones((q.shape[1], q.shape[1]), bool))
+def _make_chunk_mask(q: jax.Array, documents: Documents, is_causal: bool) -> Any:
+    is_past = np.tril(np.ones((q.shape[1], q.shape[1]), bool)) if is_causal else None
+    if documents[0] is None:
+        return is_past
+    same_document = documents[0][:, None, :, None] == documents[1][:, None, None, :]
+    return same_document & is_past if is_causal else same_document
 
 
 @partial(jax.jit, static_argnums=0)  # All layers share one trace.
 def _attend_tiles(
-    tiling: _Tiling,
-    q: jax.Array,
-    k: jax.Array,
-    v: jax.Array,
-    document_ids: jax.Array | None,
+    tiling: _Tiling, q: jax.Array, k: jax.Array, v: jax.Array, documents: Documents
 ) -> SoftmaxSums:
     """Merges `attend_block` over the visible pairs of blocks."""
     size = tiling.block_size
-    q, k, v, document_ids = jax.tree.map(
-        lambda x: pad_to_blocks(x, size, 1), (q, k, v, document_ids)
+    q, k, v, documents = jax.tree.map(
+        lambda x: pad_to_blocks(x, size, 1), (q, k, v, documents)
     )
 
     def visit(sums: SoftmaxSums, row: jax.Array, column: jax.Array) -> SoftmaxSums:
         keys, values = (read_block(x, column, size, 1) for x in (k, v))
-        is_visible = tiling.make_mask(row, column, document_ids)
+        is_visible = tiling.make_mask(row, column, documents)
         new = attend_block(read_block(q, row, size, 1), keys, values, is_visible)
         old = SoftmaxSums(*(read_block(x, row, size, 2) for x in sums))
         pairs = zip(sums, merge_sums(old, new), strict=True)
@@ -221,12 +233,12 @@ def _attend_tiles_vjp(
     residuals: QueryResiduals,
     k: jax.Array,
     v: jax.Array,
-    document_ids: jax.Array | None,
+    documents: Documents,
 ) -> tuple[jax.Array, KeyValue]:
     """Sums `attend_block_vjp` over the visible pairs of blocks."""
     size = tiling.block_size
-    k, v, document_ids = jax.tree.map(
-        lambda x: pad_to_blocks(x, size, 1), (k, v, document_ids)
+    k, v, documents = jax.tree.map(
+        lambda x: pad_to_blocks(x, size, 1), (k, v, documents)
     )
     zero, residuals = make_zero_after(residuals)
     # A padded query has a zero cotangent, and so adds nothing to any gradient.
@@ -243,7 +255,7 @@ def _attend_tiles_vjp(
     ) -> list[jax.Array]:
         queries = QueryResiduals(*(read_block(x, row, size, dim) for x, dim in padded))
         keys, values = (read_block(x, column, size, 1) for x in (k, v))
-        is_visible = tiling.make_mask(row, column, document_ids)
+        is_visible = tiling.make_mask(row, column, documents)
         dq, (dk, dv) = attend_block_vjp(queries, keys, values, is_visible)
         return list(map(add, totals, (dq, dk, dv), (row, column, column)))
 

@@ -53,6 +53,11 @@ class DeviceGroup:
         """This device's index along the axis, `int32[]`."""
         return jax.lax.axis_index(self.axis)
 
+    def select_local(self, rows: jax.Array) -> jax.Array:
+        """Slices `[rows, ...]` down to this device's `[rows / size, ...]`."""
+        num_rows = len(rows) // self.size
+        return jax.lax.dynamic_slice_in_dim(rows, self.rank * num_rows, num_rows)
+
     def copy_to_group(self, x: jax.Array) -> jax.Array:
         """Marks a replicated input of a sharded layer, to all-reduce its gradient."""
         return apply_linear(lambda x: x, self._sum_in_fp32, x)

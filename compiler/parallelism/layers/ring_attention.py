@@ -8,8 +8,8 @@ device i uses the keys of another device j as follows:
     if j < i   early queries attend to early keys
     if j > i   late queries attend to late keys
 
-Every hop therefore costs two unmasked chunk products on every device. Only the local
-keys need a mask. The products are combined with an online softmax. As in
+Every hop therefore costs two full chunk products on every device. Only the local
+keys need a causal mask. The products are combined with an online softmax. As in
 FlashAttention, the backward pass recomputes the attention weights from their saved
 log-sum-exp, for which it sends the keys and values around the ring again. A long
 chunk is itself processed in blocks.
@@ -23,7 +23,7 @@ References:
 """
 
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -32,6 +32,7 @@ from jax.custom_derivatives import custom_vjp
 from optax.tree_utils import tree_add, tree_where
 
 from diamond.compiler.parallelism.layers.blockwise_attention import (
+    Documents,
     attend_chunk,
     attend_chunk_vjp,
 )
@@ -61,7 +62,11 @@ _BackwardCarry = tuple[_Gradients, KeyValue]
 
 @partial(custom_vjp, nondiff_argnums=(3,))
 def ring_attention(
-    q: jax.Array, k: jax.Array, v: jax.Array, ring: DeviceGroup
+    q: jax.Array,
+    k: jax.Array,
+    v: jax.Array,
+    ring: DeviceGroup,
+    document_ids: jax.Array | None = None,
 ) -> jax.Array:
     """Computes causal `softmax(q k / sqrt(head_dim)) v` over the full sequence.
 
@@ -73,38 +78,56 @@ def ring_attention(
         k: Local keys, `[examples, tokens, kv_heads, head_dim]`.
         v: Local values, with the same shape as `k`.
         ring: The devices that split the sequence.
+        document_ids: Optional ids of the whole sequence in the order of the text,
+            `[examples, all tokens]`, to mask attention between documents.
 
     Returns:
         The attention output, with the shape and dtype of `q`.
     """
-    return _forward(q, k, v, ring)[0]
+    return _forward(q, k, v, ring, document_ids)[0]
+
+
+def _pair_documents(
+    ids: jax.Array | None, ring: DeviceGroup, hop: jax.Array | int
+) -> tuple[Documents, Documents, Documents]:
+    """Returns the ids of a hop's products: early-early, late-early and late-late."""
+
+    def read(chunk: jax.Array) -> jax.Array | None:
+        return None if ids is None else ids.reshape(len(ids), last + 1, -1)[:, chunk]
+
+    last, sender = 2 * ring.size - 1, (ring.rank - hop) % ring.size
+    q_early, q_late = read(ring.rank), read(last - ring.rank)
+    k_early, k_late = read(sender), read(last - sender)
+    return (q_early, k_early), (q_late, k_early), (q_late, k_late)
 
 
 def _forward(
-    q: jax.Array, k: jax.Array, v: jax.Array, ring: DeviceGroup
-) -> tuple[jax.Array, tuple[jax.Array, ...]]:
+    q: jax.Array, k: jax.Array, v: jax.Array, ring: DeviceGroup, ids: jax.Array | None
+) -> tuple[jax.Array, tuple[Any, ...]]:
     """Returns the attention output and the residuals for `_backward`."""
-    # Start with the local keys, the only ones that need a mask.
+    # Start with the local keys, the only ones that need a causal mask.
     q_early, q_late = jnp.split(scale_by_head_dim(q), 2, axis=1)
     local_kv = KeyValue(k, v)
     kv_early, kv_late = local_kv.split_chunks()
-    early = attend_chunk(q_early, *kv_early, is_causal=True)
-    late = attend_chunk(q_late, *kv_early)
-    late = merge_sums(late, attend_chunk(q_late, *kv_late, is_causal=True))
+    ids_early, ids_across, ids_late = _pair_documents(ids, ring, 0)
+    early = attend_chunk(q_early, *kv_early, ids_early, is_causal=True)
+    late = attend_chunk(q_late, *kv_early, ids_across)
+    late = merge_sums(late, attend_chunk(q_late, *kv_late, ids_late, is_causal=True))
 
     def ring_step(carry: _ForwardCarry, hop: jax.Array) -> tuple[_ForwardCarry, None]:
         """Receives the keys of device `rank - hop` and adds them to the sums."""
         early, late, kv = carry
         kv = ring.shift(kv)
         kv_early, kv_late = kv.split_chunks()
-        late = merge_sums(late, attend_chunk(q_late, *kv_early))
+        ids_early, ids_across, ids_late = _pair_documents(ids, ring, hop)
+        late = merge_sums(late, attend_chunk(q_late, *kv_early, ids_across))
         # The second product is of the early chunks if the keys come from a lower rank,
         # and of the late chunks otherwise. Selecting operands avoids computing both.
         use_early = hop <= ring.rank
-        q_chunk, kv_chunk = tree_where(
-            use_early, (q_early, kv_early), (q_late, kv_late)
+        q_chunk, kv_chunk, ids_chunk = tree_where(
+            use_early, (q_early, kv_early, ids_early), (q_late, kv_late, ids_late)
         )
-        chunk_sums = attend_chunk(q_chunk, *kv_chunk)
+        chunk_sums = attend_chunk(q_chunk, *kv_chunk, ids_chunk)
         merged = merge_sums(tree_where(use_early, early, late), chunk_sums)
         early, late = tree_where(use_early, (merged, late), (early, merged))
         return (early, late, kv), None
@@ -115,24 +138,25 @@ def _forward(
     out, lse = sums.normalize(q.dtype)
     # The names let a remat policy save both instead of running the ring again.
     out, lse = (checkpoint_name(x, COLLECTIVE_OUTPUT) for x in (out, lse))
-    return out, (q, k, v, out, lse)
+    return out, (q, k, v, ids, out, lse)
 
 
 def _backward(
-    ring: DeviceGroup, residuals: tuple[jax.Array, ...], d_out: jax.Array
-) -> tuple[jax.Array, ...]:
+    ring: DeviceGroup, residuals: tuple[Any, ...], d_out: jax.Array
+) -> tuple[jax.Array | None, ...]:
     """Returns the gradients with respect to the local queries, keys and values."""
     # Without the barrier, XLA notices that a ring of two resends the same keys and
     # values, and keeps the ones received in the forward pass in memory.
-    (q, k, v, out, lse), d_out = jax.lax.optimization_barrier((residuals, d_out))
+    (q, k, v, ids, out, lse), d_out = jax.lax.optimization_barrier((residuals, d_out))
     early, late = make_query_residuals(q, out, lse, d_out).split_chunks()
 
     # The local keys contribute the same three products as in the forward pass.
     local_kv = KeyValue(k, v)
     kv_early, kv_late = local_kv.split_chunks()
-    dq_early, dkv_early = attend_chunk_vjp(early, *kv_early, is_causal=True)
-    dq, dkv = attend_chunk_vjp(late, *kv_early)
-    dq_late, dkv_late = attend_chunk_vjp(late, *kv_late, is_causal=True)
+    ids_early, ids_across, ids_late = _pair_documents(ids, ring, 0)
+    dq_early, dkv_early = attend_chunk_vjp(early, *kv_early, ids_early, is_causal=True)
+    dq, dkv = attend_chunk_vjp(late, *kv_early, ids_across)
+    dq_late, dkv_late = attend_chunk_vjp(late, *kv_late, ids_late, is_causal=True)
     local_grads = _Gradients(dq_early, dq + dq_late, tree_add(dkv_early, dkv), dkv_late)
 
     def ring_step(carry: _BackwardCarry, hop: jax.Array) -> tuple[_BackwardCarry, None]:
@@ -141,9 +165,11 @@ def _backward(
         kv = ring.shift(kv)
         use_early = hop <= ring.rank
         kv_early, kv_late = kv.split_chunks()
-        dq, dkv = attend_chunk_vjp(late, *kv_early)
+        ids_early, ids_across, ids_late = _pair_documents(ids, ring, hop)
+        dq, dkv = attend_chunk_vjp(late, *kv_early, ids_across)
         queries, kv_chunk = tree_where(use_early, (early, kv_early), (late, kv_late))
-        chunk_grads = attend_chunk_vjp(queries, *kv_chunk)
+        ids_chunk = tree_where(use_early, ids_early, ids_late)
+        chunk_grads = attend_chunk_vjp(queries, *kv_chunk, ids_chunk)
         # The chunks that were not selected get no gradient from the second product.
         zeros = jax.tree.map(jnp.zeros_like, chunk_grads)
         dq_early, dkv_early = tree_where(use_early, chunk_grads, zeros)
@@ -163,7 +189,7 @@ def _backward(
     dq = scale_by_head_dim(jnp.concatenate([grads.dq_early, grads.dq_late], axis=1))
     dk = jnp.concatenate([grads.dkv_early.k, grads.dkv_late.k], axis=1)
     dv = jnp.concatenate([grads.dkv_early.v, grads.dkv_late.v], axis=1)
-    return dq.astype(q.dtype), dk.astype(k.dtype), dv.astype(v.dtype)
+    return dq.astype(q.dtype), dk.astype(k.dtype), dv.astype(v.dtype), None
 
 
 ring_attention.defvjp(_forward, _backward)
