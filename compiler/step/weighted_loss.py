@@ -26,6 +26,8 @@ import jax.numpy as jnp
 from jax.flatten_util import ravel_pytree
 
 from diamond.compiler.exchange.wire import mesh_wire
+from diamond.compiler.parallelism.features import INPUTS_KEY
+from diamond.compiler.parallelism.model_axes import find_model_axes
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.mean import Mean, compute_quotient
@@ -78,7 +80,10 @@ def add_weight_factor(
     # The weight does not depend on the parameters, so zeros will do. XLA removes the
     # unused forward pass.
     zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), task.abstract_params())
-    mean = task.weighted_loss(zeros, batch)
+    whole = dict(batch)
+    if features := find_model_axes(axes).features:  # The model takes all columns.
+        whole[INPUTS_KEY] = jnp.repeat(batch[INPUTS_KEY], features.size, axis=1)
+    mean = task.weighted_loss(zeros, whole)
     weight, num_devices = _sum_weights(mean.weight.astype(mean.sum.dtype), axes)
     factor = num_microbatches * num_devices / jnp.where(weight == 0, 1, weight)
     batch_size = len(next(iter(batch.values())))

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from diamond.dsl.diagnostics.source import is_url
 from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.vocabulary.data import Arrays, Data, Table, Text, get_path_arguments
-from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
+from diamond.dsl.vocabulary.parallelism import Expert, Pipeline
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -62,7 +62,7 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
     """Checks the prerequisites of document masking.
 
     With a `separator` token, attention stays within each document. This requires a
-    tokenizer and is not implemented for expert, pipeline or sequence parallelism.
+    tokenizer and is not implemented for expert or pipeline parallelism.
     """
     text = scheme.data
     if not isinstance(text, Text):
@@ -80,7 +80,7 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
             path,
             help="add `tokenizer`, or remove `separator`",
         )
-    for axis, strategy in iter_strategies(scheme, Expert, Pipeline, Sequence):
+    for axis, strategy in iter_strategies(scheme, Expert, Pipeline):
         name = term_name(strategy)
         yield Finding(
             "D149",

@@ -32,15 +32,7 @@ from diamond.dsl.vocabulary.models import (
     ResNet,
     Transformer,
 )
-from diamond.dsl.vocabulary.parallelism import (
-    Expert,
-    Features,
-    Pipeline,
-    SeparateModels,
-    Strategy,
-    Tensor,
-    Zero,
-)
+from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Tensor
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, MODELS, term_name
@@ -248,39 +240,31 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_train_mode_layers(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects dropout and batch norm under strategies that split the activations.
-
-    Dropout masks are keyed by an example's index in the batch, and batch statistics
-    cover complete channels. A device with partial activations cannot reproduce either.
-    """
+    """Rejects dropout and batch norm under the strategies that lack them."""
     setting = _find_train_mode_setting(scheme.model)
     if setting is None:
         return
     value = getattr(scheme.model, setting)
     for parallel in scheme.parallelism:
-        if _keeps_full_activations(parallel.strategy, scheme.model):
-            continue
+        match parallel.strategy:
+            case Tensor() if setting == "norm":
+                reason = "splits the channels across devices"
+            case Expert():
+                reason = "splits the activations across devices"
+            case Pipeline(schedule="zero_bubble"):
+                reason = "splits the backward pass under `zero_bubble`"
+            case _:
+                continue
         yield Finding(
             "D126",
             f"`{setting} = {value}` cannot be combined with "
-            f"`{term_name(parallel.strategy)} over {parallel.axis}`, which splits the "
-            "activations across devices",
+            f"`{term_name(parallel.strategy)} over {parallel.axis}`, which {reason}",
             ("model", setting),
             expected=f"no `{setting}`, or another strategy",
             help=f"use `zero` over `{parallel.axis}`, which supports any model",
             labels=((("parallelism", parallel.axis), "the strategy"),),
             is_unbuilt=True,
         )
-
-
-def _keeps_full_activations(strategy: Strategy, model: Model | None) -> bool:
-    """Whether dropout and batch norm see unsplit activations under a strategy."""
-    if isinstance(strategy, Tensor):
-        # Dropout follows the tensor-parallel all-reduce, so it sees full inputs.
-        return isinstance(model, Transformer)
-    if isinstance(strategy, Pipeline):
-        return isinstance(model, Transformer) and strategy.schedule != "zero_bubble"
-    return isinstance(strategy, Zero | SeparateModels | Features)
 
 
 def check_statistics(scheme: Scheme) -> Iterator[Finding]:

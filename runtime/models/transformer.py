@@ -109,7 +109,7 @@ def find_documents(
         return None
     is_separator = tokens == separator
     if sequence_group is not None:
-        is_separator = sequence_group.gather_tokens(is_separator)
+        is_separator = sequence_group.gather_tokens(is_separator.astype(jnp.int8)) > 0
     # The cumsum is exclusive, so a separator belongs to the document it ends.
     return jnp.cumsum(is_separator, axis=1) - is_separator
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from diamond.runtime.models.example_keys import make_example_keys
+from diamond.runtime.models.example_keys import make_example_keys, sample_uniform_at
 
 DATA = jax.random.key_data(jax.random.key(0))
 DRAWS: tuple[Callable[[Any, int], Any], ...] = (
@@ -72,3 +72,17 @@ def test_a_layer_that_is_computed_again_drops_the_same() -> None:
     # What was kept is 2, and its square has the gradient 8; what was dropped has 0.
     assert value == gradient.sum() / 2
     assert set(np.unique(gradient)) == {0.0, 8.0}
+
+
+@pytest.mark.parametrize("has_x64", [False, True])
+def test_a_part_of_an_array_is_drawn_without_the_rest(has_x64: bool) -> None:
+    offsets = np.array([14, 0, 7], np.uint32)
+
+    @jax.jit
+    def draw(data: jax.Array) -> tuple[jax.Array, jax.Array]:
+        key = make_example_keys(data, 5, 2)
+        whole = jax.random.uniform(key, (2, 3, 5)).reshape(2, -1)
+        return sample_uniform_at(key, 2, offsets), whole[:, offsets]
+
+    with jax.enable_x64(has_x64):
+        np.testing.assert_array_equal(*draw(DATA), strict=True)
