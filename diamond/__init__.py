@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from diamond.dsl.plugins import data as data
     from diamond.dsl.plugins import loss as loss
     from diamond.dsl.plugins import model as model
+    from diamond.dsl.plugins import optimizer as optimizer
     from diamond.dsl.vocabulary import *
     from diamond.dsl.vocabulary.hugging_face import read_transformer as read_transformer
     from diamond.dsl.vocabulary.scheme import student_of as student_of
@@ -57,7 +58,7 @@ _EXPORTS = {
     "compiler.step.task": ["gather_batch"],
     "dsl.check.include": ["preset"],
     "dsl.diagnostics.diagnostic": ["Diagnostic", "SchemeError"],
-    "dsl.plugins": ["data", "loss", "model"],
+    "dsl.plugins": ["data", "loss", "model", "optimizer"],
     "dsl.vocabulary.hardware": ["Price"],
     "dsl.vocabulary.hugging_face": ["read_transformer"],
     "runtime.data.user_arrays": ["Padded"],

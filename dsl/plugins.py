@@ -1,4 +1,4 @@
-"""Decorators that make user-defined models, losses and data usable in scheme files.
+"""Decorators that make own models, losses, data and optimizers usable in schemes.
 
     @diamond.model
     def unet(depth: int = 4, *, rngs: nnx.Rngs) -> nnx.Module: ...
@@ -14,12 +14,14 @@ from typing import Any, TypeVar
 
 from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.models import Clicks
+from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.plugins import (
     PluginData,
     PluginLoss,
     PluginModel,
     PluginSums,
     PluginTerm,
+    make_signature,
     make_term,
 )
 from diamond.dsl.vocabulary.sums import SumsModel
@@ -100,6 +102,27 @@ def data(function: Function) -> Function:
         Noise(batch=8)
     """
     return _register_term("data", function, PluginData)
+
+
+def optimizer(function: Function) -> Function:
+    """Registers a function that returns an optax transformation, as `model` does.
+
+    Its parameter `lr` or `learning_rate` receives a number or a schedule.
+
+    Example:
+        >>> import diamond, optax
+        >>> @diamond.optimizer
+        ... def tame(lr, bound: float = 1.0):
+        ...     return optax.chain(optax.clip(bound), optax.sgd(lr))
+    """
+    name = function.__name__.lower()
+    if violation := find_name_violation(name):
+        raise ValueError(f"the name of an optimizer {violation}")
+    if (existing := find_signature(name)) and not existing.function:
+        raise ValueError(f"`{name}` is a built-in optimizer or schedule: rename yours")
+    others = (row for row in OPTIMIZERS if row is not existing)
+    OPTIMIZERS[:] = [*others, make_signature(name, function)]
+    return function
 
 
 def _register_term(family: str, function: Function, base: type[PluginTerm]) -> Function:

@@ -9,13 +9,14 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from importlib import metadata
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
+from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.tables import FAMILIES
 from tests.helpers.changes import changed_modules, is_about
 from tests.helpers.deadline import skip_after
@@ -180,10 +181,12 @@ pytest_runtest_setup = pytest_runtest_call  # fixtures train, too
 
 
 @pytest.fixture(autouse=True)
-def own_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def own_words(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Forgets the words that a test adds to the language."""
     for family in ("model", "loss", "data"):
         monkeypatch.setitem(FAMILIES, family, FAMILIES[family])
+    yield
+    OPTIMIZERS[:] = [row for row in OPTIMIZERS if not row.function]
 
 
 @pytest.fixture

@@ -279,7 +279,7 @@ def check_doubled_momentum(scheme: Scheme) -> Iterator[Finding]:
 
 def _has_momentum(optimizer: Call) -> bool:
     signature = find_signature(optimizer.name, OPTIMIZERS)
-    if signature is None:
+    if signature is None or signature.function:
         return False
     # Optimizers like SGD have an explicit `momentum` argument. Others, like Adam, are
     # assumed to have momentum unless they are listed as exceptions.

@@ -6,6 +6,7 @@ without line breaks, for diagnostics and plans. `formatter` adds line wrapping a
 comments on top of them.
 """
 
+from dataclasses import replace
 from functools import partial
 
 from diamond.dsl.syntax import tree
@@ -102,6 +103,9 @@ def build_settings(
         if signature and with_defaults:
             values = {p.short_name: p.default for p in signature.parameters}
         values |= {ALIASES.get(name, name): value for name, value in term.arguments}
+        for each in signature.parameters if signature else ():
+            if each.field.spec.choices:  # Such a value is written without quotes.
+                fields[each.name] = replace(each.field, default=None)
     settings = []
     for name, value in values.items():
         field = fields.get(name)

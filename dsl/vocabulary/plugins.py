@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, ClassVar, Literal
 
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.arguments import Term, arg, list_fields
+from diamond.dsl.vocabulary.optax import signatures
 from diamond.dsl.vocabulary.type_hints import SCALAR_TYPES, find_item_type, list_classes
 
 _VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -75,6 +76,36 @@ class PluginData(PluginTerm):
     def open(self) -> Any:
         """Calls the user's function and returns its dataset."""
         return self.function(**self.arguments())
+
+
+class _PluginOptimizer(PluginTerm):
+    # These are as in optax, whatever their type hints.
+    reserved_names: ClassVar = ("lr", "learning_rate", "mask")
+
+
+def make_signature(name: str, function: Callable[..., Any]) -> signatures.Signature:
+    """Describes a function that returns an optimizer, as those of optax are."""
+    kinds: dict[type, Any] = {cls: k for k, cls in signatures.PYTHON_TYPES.items()}
+    fields = {f.name: f for f in list_fields(make_term(function, _PluginOptimizer))}
+    declared, rows = inspect.signature(function).parameters, []
+    for key, parameter in declared.items():
+        is_required = parameter.default is Parameter.empty
+        default = parameter.default if type(parameter.default) in SCALAR_TYPES else None
+        if key in _PluginOptimizer.reserved_names:
+            row = ("mask", "string") if key == "mask" else ("learning_rate", "schedule")
+            rows.append(signatures.Parameter(*row, is_required, default))  # type: ignore[arg-type]
+        elif (field := fields.get(key)) and not find_item_type(field.hint):
+            types = field.scalar_types
+            kind: Any = "number" if float in types else kinds[types[0]]
+            rows += [signatures.Parameter(key, kind, is_required, default, field.spec)]
+        elif field and is_required:
+            raise ValueError(f"`{key}` of `{name}` is a tuple, so it needs a default")
+
+    def call(**arguments: Any) -> Any:
+        names = signatures.ALIASES if "lr" in declared else {}
+        return function(**{names.get(key, key): x for key, x in arguments.items()})
+
+    return signatures.Signature(name, tuple(rows), "", function=call)
 
 
 def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[PluginTerm]:

@@ -1,7 +1,7 @@
 """The `--plugin` option, which extends the language with user-defined Python code.
 
-A plugin is a Python file with definitions decorated by `@diamond.model`,
-`@diamond.loss` or `@diamond.data`. Importing it registers their names for use in
+A plugin is a Python file with definitions decorated by `@diamond.model`, `.loss`,
+`.data` or `.optimizer`. Importing it registers their names for use in
 `.diamond` files. The import happens in a click callback during argument parsing, so the
 names exist before the command loads any such file.
 """
@@ -70,5 +70,5 @@ plugins = click.option(
     expose_value=False,
     callback=_import_plugins,
     help="Import a Python file, so that the scheme can use its @diamond.model, "
-    "@diamond.loss and @diamond.data definitions. May be repeated.",
+    "@diamond.loss, @diamond.data and @diamond.optimizer. May be repeated.",
 )

@@ -43,12 +43,18 @@ class Programs:
         # A student is trained from the result, and has no part in the score.
         scheme = replace(scheme, distill=None)
         key = replace(scheme, train=replace(scheme.train, optimizer=blank))
+        if scheme in self._sessions:
+            key, numbers = scheme, {}
         shared = self._sessions.pop(key, None)
         if shared is None:
             if len(self._sessions) >= MAX_KEPT:
                 del self._sessions[next(iter(self._sessions))]
             shared = open_session(scheme, self._root, note=self._note)
-            shared = replace(shared, task=vary_task(shared.task, optimizer, numbers))
+            try:
+                task = vary_task(shared.task, optimizer, numbers)
+            except ValueError:  # An own optimizer needs one of them as a constant.
+                task, key, numbers = shared.task, scheme, {}
+            shared = replace(shared, task=task)
         self._sessions[key] = shared
 
         train = replace(shared.scheme.train, optimizer=optimizer)

@@ -8,7 +8,7 @@ schedules, such as `warmup_cosine`, that take their length from the run.
 
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -21,7 +21,12 @@ from optax import contrib
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.task import Numbers
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Signature
+from diamond.dsl.vocabulary.optax.signatures import (
+    OPTIMIZERS,
+    SCHEDULES,
+    Signature,
+    is_own_optimizer,
+)
 from diamond.dsl.vocabulary.training import Call
 from diamond.runtime.tasks.muon.matrices import format_path
 from diamond.runtime.tasks.muon.optimizer import muon
@@ -68,6 +73,8 @@ def build_optimizer_for(
     With a `layout`, an optimizer of `JOINS_SHARDS` updates one device's shards.
     `numbers` replace those of `call`, and may be traced.
     """
+    if is_own_optimizer(call.name):  # It may be redefined, or need the model's tree.
+        return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, numbers)
     optimizer = build_optimizer(call, total_steps)
     extras = {"dims": dims, "layout": layout} if call.name == "muon" else {}
     if not extras and not numbers:
@@ -164,7 +171,7 @@ def _find_extra_arguments(
 
 def _call_factory(
     call: Call,
-    signatures: tuple[Signature, ...],
+    signatures: Sequence[Signature],
     family: str,
     total_steps: int,
     numbers: Numbers | None = None,
@@ -206,6 +213,8 @@ def _call_factory(
             raise ValueError(f"`{call.name}` requires the argument `{parameter.name}`")
 
     try:
+        if signature.function:
+            return signature.function(**arguments)
         if signature.module == "diamond":
             return SHORTHAND_SCHEDULES[call.name](**arguments, total_steps=total_steps)
         if call.name == "muon":

@@ -1,10 +1,16 @@
 """Makes the optimizer of a task, from the scheme's or from one given in Python."""
 
+from typing import Any
+
 import optax
 
-from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
+from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
+    unstack_blocks,
+    vmap_over_blocks,
+)
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.task import Numbers, OptimizerTraits, Task, trace_init
+from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
 from diamond.dsl.vocabulary.roles import (
     find_adaptive_period,
@@ -40,6 +46,17 @@ def make_optimizer(
         check_user_optimizer(optimizer, params)
         return optimizer, OptimizerTraits(opaque)
     call = train.optimizer
+    if is_own_optimizer(call.name):
+        check_mask(call, unstack_blocks(params) if num_stacked else params)
+
+        def wrap(numbers: Numbers) -> tuple[Any, OptimizerTraits]:
+            own = build_optimizer_for(call, train.steps, model.dims, None, numbers)
+            if own is None:
+                raise ValueError(f"`{call.name}` must return an optax transformation")
+            return make_optimizer(train, model, own, num_stacked)
+
+        optimizer, traits = wrap({})
+        return optimizer, traits._replace(rebuild=lambda _, numbers: wrap(numbers)[0])
     joins_shards = call.name in JOINS_SHARDS
 
     def build(

@@ -12,9 +12,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diamond.compiler.compat import dce_jaxpr
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.task import Numbers, Params, Task
 from diamond.compiler.step.varied_state import VariedState
+from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.varied import find_number
 from diamond.dsl.vocabulary.training import Call
 
@@ -37,15 +39,37 @@ def vary_task(task: Task, optimizer: Call, paths: Iterable[str]) -> Task:
     if traits.rebuild is None:
         raise ValueError(
             f"`{paths[0]}` varies, but an optimizer from Python replaces the scheme's: "
-            "pass none, and write it in the scheme's `train`"
+            "pass none, and name it in `train`, with `@diamond.optimizer`"
         )
     named = traits.rebuild
+    for path in paths if is_own_optimizer(optimizer.name) else ():
+        if (found := find_number(optimizer, path)) and _is_constant(task, *found):
+            raise ValueError(
+                f"`{path}` cannot change during a run, since `{optimizer.name}` reads "
+                "it in Python or to initialize its state: search it with a sweep"
+            )
 
     def build(layout: ParamLayout | None = None) -> optax.GradientTransformation:
         return vary_optimizer(functools.partial(named, layout), optimizer, paths)
 
     traits = traits._replace(for_shards=build if traits.for_shards else None)
     return task._replace(optimizer=build(), optimizer_traits=traits)
+
+
+def _is_constant(task: Task, keywords: tuple[str, ...], number: float) -> bool:
+    """Whether the optimizer refuses an array here, or keeps it from its start."""
+
+    def start(value: jax.Array, params: Params) -> optax.OptState:
+        assert task.optimizer_traits.rebuild
+        optimizer = task.optimizer_traits.rebuild(None, {keywords: value})
+        optimizer.update(params, state := optimizer.init(params), params)
+        return state
+
+    try:
+        jaxpr = jax.make_jaxpr(start)(number, task.abstract_params()).jaxpr
+    except Exception:  # The user's code may raise anything.
+        return True
+    return bool(dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[1][0])
 
 
 def vary_optimizer(

@@ -6,7 +6,7 @@ from the installed optax, and lists the functions and arguments that it omits.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import MISSING
 from pathlib import Path
 from typing import Any, Literal
@@ -67,12 +67,14 @@ class Signature:
         parameters: The arguments, in optax's order.
         module: `optax`, `optax.contrib`, or `diamond` for a schedule defined below.
         doc: Summary for the language reference. Empty for optax's functions.
+        function: The user's function under `@diamond.optimizer`, which has no `module`.
     """
 
     name: str
     parameters: tuple[Parameter, ...]
     module: str
     doc: str = ""
+    function: Callable[..., Any] | None = None
 
     def find_parameter(self, name: str) -> Parameter | None:
         """Returns the parameter with this name or alias, or None."""
@@ -108,7 +110,8 @@ _PEAK = Parameter("peak", "number", is_required=True)
 _WARMUP = Parameter("warmup", "integer", is_required=True)
 _END = Parameter("end", "number", default=0.0)
 
-OPTIMIZERS = _parse_signatures(_OPTAX_SIGNATURES["optimizers"])
+# `@diamond.optimizer` adds to this list.
+OPTIMIZERS = list(_parse_signatures(_OPTAX_SIGNATURES["optimizers"]))
 # Unlike optax's schedules, Diamond's take their total length from `train.steps`.
 SCHEDULES = (
     *_parse_signatures(_OPTAX_SIGNATURES["schedules"]),
@@ -135,13 +138,17 @@ SCHEDULES = (
 )
 
 
-def find_signature(
-    name: str, table: Sequence[Signature] = (*OPTIMIZERS, *SCHEDULES)
-) -> Signature | None:
-    """Returns the signature called `name` in `table`, or None.
+def find_signature(name: str, table: Sequence[Signature] = ()) -> Signature | None:
+    """Returns the signature called `name` in `table`, by default in both, or None.
 
     Example:
         >>> find_signature("sgd").find_parameter("lr").name
         'learning_rate'
     """
-    return next((signature for signature in table if signature.name == name), None)
+    rows = table or (*OPTIMIZERS, *SCHEDULES)
+    return next((signature for signature in rows if signature.name == name), None)
+
+
+def is_own_optimizer(name: str) -> bool:
+    """Whether `name` is the user's optimizer, of which only tracing tells anything."""
+    return any(row.function for row in OPTIMIZERS if row.name == name)
