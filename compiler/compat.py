@@ -8,7 +8,9 @@ functions that need them, so a change in one cannot break unrelated features.
 
 import contextlib
 import ctypes
+import functools
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
@@ -25,6 +27,7 @@ JAXPR_TYPES: tuple[type, ...] = (core.Jaxpr, getattr(core, "ClosedJaxpr", core.J
 LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": True}
 # Values in a step's arguments from which memory matters more than a few page faults.
 _LARGE_STATE = 2**24
+_COLLECTIVE = re.compile(r" (all-[a-z-]+|reduce-scatter|collective-[a-z-]+)\(")
 
 
 def make_mesh(
@@ -39,8 +42,33 @@ def make_mesh(
     `jax.make_mesh` refuses devices of several slices, and XLA takes every CPU or GPU
     machine for one. See `arrange_devices` for the layout and for `by_process`.
     """
+    _guard_compilation_cache()
     grid = arrange_devices(sizes, devices, by_process=by_process)
     return Mesh(grid, names, axis_types=(AxisType.Auto,) * len(names))
+
+
+@functools.cache
+def _guard_compilation_cache() -> None:
+    """Makes JAX's persistent cache miss CPU programs with nested collectives.
+
+    Once read from the cache, such a program no longer orders the collectives of a loop
+    and those outside it. Devices then pair different ones, and overwrite memory.
+    """
+    from jax._src import compilation_cache
+
+    cache: Any = compilation_cache
+    read = cache.get_executable_and_time
+
+    def read_if_safe(key: str, options: Any, backend: Any, *rest: Any) -> Any:
+        executable, seconds = read(key, options, backend, *rest)
+        if executable is not None and backend.platform == "cpu":
+            # The entry computation is printed last.
+            nested = executable.hlo_modules()[0].to_string().rpartition("\nENTRY ")[0]
+            if _COLLECTIVE.search(nested):
+                return None, None
+        return executable, seconds
+
+    cache.get_executable_and_time = read_if_safe
 
 
 def make_abstract_mesh(axis_sizes: dict[str, int]) -> AbstractMesh:
