@@ -23,7 +23,7 @@ class Transfers(NamedTuple):
 
 
 def count_transfers(plan: Plan) -> dict[str, Transfers]:
-    """Returns the copies in each phase of a step."""
+    """Returns the copies in each phase of a step, on average over a period."""
     size, state = count_value_bytes(plan), plan.optimizer_bytes
     if plan.has_host_tables:
         num_values = sum(plan.local_tensors[t.leaf].elements for t in plan.tables)
@@ -35,10 +35,17 @@ def count_transfers(plan: Plan) -> dict[str, Transfers]:
     trained = size * sum(t.elements for t in plan.local_tensors if t.is_updated)
     # Known once activations have been estimated, under `remat = offload`.
     inputs = sum(item.bytes for item in plan.memory if item.name == ON_HOST)
+    kept = {"gradients": 0, "parameters": 0}
+    for exchange in plan.exchanges:
+        own = [x.bytes for x in plan.memory if x.name.startswith(f"{exchange.name}:")]
+        every = 1 if exchange.corrects_drift else exchange.every
+        kept[exchange.subject] += sum(own) // every
+    average = 0 if plan.average_decay is None else trained
+    residuals, state = kept["gradients"], state + kept["parameters"] + average
     return {
         "forward": Transfers(params, inputs),
-        "backward": Transfers(params + inputs, trained),
-        "update": Transfers(2 * trained + state, trained + state),
+        "backward": Transfers(params + inputs + residuals, trained + residuals),
+        "update": Transfers(2 * trained + average + state, trained + state),
     }
 
 

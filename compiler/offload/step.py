@@ -6,6 +6,8 @@
 
 The optimizer is traced on the whole model, as without `offload`, and a layer's turn has
 the operations that its results need. Masks, schedules and clipping thus need no care.
+So are the exchanges: a layer's gradients cross in its backward turn, and its parameters
+in that of its update.
 
 Reference: Rajbhandari et al., "ZeRO-Infinity: breaking the GPU memory wall for extreme
 scale deep learning", arXiv 2104.07857, 2021. Here the device runs the optimizer.
@@ -18,7 +20,6 @@ import jax
 import optax
 from jax.sharding import NamedSharding
 
-from diamond.compiler.exchange.payloads.uncompressed import average_uncompressed
 from diamond.compiler.offload.gradient import differentiate_by_blocks
 from diamond.compiler.offload.layers import count_updated_values
 from diamond.compiler.offload.turns import HOST, Stop, Turns
@@ -27,11 +28,11 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step import member_step
 from diamond.compiler.step.bound_exchanges import ActiveExchanges
+from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.state import StateArrays, add_dims
 from diamond.compiler.step.task import Batch, BatchShapes, Params
-from diamond.dsl.legality.layers import get_layer_name
 
 Tree = Any
 _SHARED = ""  # In place of a layer's name, for state such as the count of steps.
@@ -57,22 +58,28 @@ class OffloadedLowering(Lowering):
                 f"`tensor over {context.partition.axis}` of your own model; support "
                 "for this is not built yet: use `zero`"
             )
-        names = [get_layer_name(tensor.path) for tensor in plan.tensors]
+        names = name_layers(plan)
         self.layers = jax.tree.unflatten(jax.tree.structure(shapes.params), names)
-        self._optimizer_layers = label_param_arrays(
-            shapes.optimizer, self.layers, _SHARED
-        )
-        shardings = context.make_shardings(
-            jax.tree.broadcast(context.specs.state, shapes)
-        )
-        shardings = shardings._replace(
-            optimizer=jax.tree.map(_place, shardings.optimizer, self._optimizer_layers)
+        # The layer of each array of the state that is in host memory.
+        labels = jax.tree.map(lambda _: _SHARED, shapes)._replace(
+            optimizer=label_param_arrays(shapes.optimizer, self.layers, _SHARED)
         )
         if plan.offload == "parameters":
-            params = jax.tree.map(_place, shardings.params, self.layers)
-            shardings = shardings._replace(params=params)
-        self.shardings = shardings
-        self.arrays: StateArrays = jax.tree.map(_describe, shapes, shardings)
+            labels = labels._replace(params=self.layers)
+            for bound in context.exchanges:
+                rule, mixer = bound.rule_key, bound.mixer_key
+                labels.rules[rule] = _label(shapes.rules[rule], bound.get_leaves(names))
+                labels.mixers[mixer] = jax.tree.map_with_path(
+                    lambda path, _: path[0].key, shapes.mixers[mixer]
+                )
+        self._labels = labels
+        specs = jax.tree.broadcast(context.specs.state, shapes)
+        self.shardings = jax.tree.map(_place, context.make_shardings(specs), labels)
+        self.arrays: StateArrays = jax.tree.map(_describe, shapes, self.shardings)
+
+    def place_params(self, specs: Tree) -> Tree:
+        """Returns the shardings in host memory of a tree like the parameters."""
+        return jax.tree.map(_place, self._context.make_shardings(specs), self.layers)
 
     def make_init_turns(self, params: Params, variables: Tree) -> Turns:
         """Returns `(None, params, variables) -> state`, without frozen parameters."""
@@ -80,11 +87,23 @@ class OffloadedLowering(Lowering):
 
         def init(_: None, params: Params, variables: Tree) -> Any:
             state = frozen.omit(self._init_local(params, variables))
-            return state, lambda state: self._list_updates(state, None)
+            return state, self._list_updates
 
         model = jax.tree.map(lambda x: _describe(x, x.sharding), (params, variables))
         shardings = frozen.omit(self.shardings)
         return Turns(init, (None, *model), shardings, self._context.mesh, "init")
+
+    def make_start_turns(self, names: frozenset[str]) -> Turns:
+        """Returns `make_start` in turns."""
+        context = self._context
+        starting = [b for b in context.exchanges if b.exchange.name in names]
+
+        def start(arrays: StateArrays) -> Any:
+            state, restore_dims = self._drop_dims(arrays)
+            state = member_step.start_agreements(state, context.model, starting)
+            return restore_dims(state), self._list_updates
+
+        return Turns(start, (self.arrays,), self.shardings, context.mesh, "start")
 
     def make_step_turns(self, due: DueExchanges, batch: BatchShapes) -> Turns:
         """Returns `(state, frozen, batch) -> (state, metrics)`, as `Executables` runs.
@@ -93,17 +112,24 @@ class OffloadedLowering(Lowering):
             ValueError: If the update of one layer needs the optimizer state of another.
         """
         context, frozen = self._context, self._context.frozen
-        is_streamed = context.plan.offload == "parameters"
-        run = self._run_by_blocks if is_streamed else self._run_whole
+        active = context.select_due(due)
+        early = [b for b, _ in member_step.select_exchanges(active, "gradients")]
+
+        def select_early(state: StateArrays) -> Tree:
+            return [(state.rules[b.rule_key], state.mixers[b.mixer_key]) for b in early]
 
         def step(arrays: StateArrays, base: Params, batch: Batch) -> Any:
-            state = context.drop_replica_dims(frozen.join_state(arrays, base))
-            state, metrics, stops, updates = run(state, batch, context.select_due(due))
-            state = frozen.omit(context.add_replica_dims(state))
+            state, restore_dims = self._drop_dims(frozen.join_state(arrays, base))
+            state, metrics, stops, updates = self._run(state, batch, active)
+            state = frozen.omit(restore_dims(state))
 
             def list_stops(results: Any) -> list[Stop]:
-                new = results[0].params if is_streamed else updates
-                return [*stops, *self._list_updates(results[0], new)]
+                # What an exchange keeps of a layer's gradients leaves with them.
+                kept = _group(select_early(self._labels), select_early(results[0]))
+                return [
+                    *(Stop((x, [kept[n] for n in ns]), out) for (x, out), ns in stops),
+                    *self._list_updates(results[0], updates),
+                ]
 
             return (state, add_dims(metrics, len(context.specs.metrics))), list_stops
 
@@ -120,7 +146,7 @@ class OffloadedLowering(Lowering):
             context.mesh,
             name_program(step, context.plan, due).__name__,
         )
-        by_layer = _group(self._optimizer_layers, turns.variables[0].optimizer)
+        by_layer = _group(self._labels.optimizer, turns.variables[0].optimizer)
         by_layer.pop(_SHARED, None)
         for turn in turns.turns:
             inputs = set(turn.inputs)
@@ -134,65 +160,71 @@ class OffloadedLowering(Lowering):
                 )
         return turns
 
-    def _run_whole(
-        self, state: StateArrays, batch: Batch, active: ActiveExchanges
-    ) -> Any:
-        """Runs the usual step, and notes the gradients and the optimizer's updates."""
-        model, task = self._context.model, self._context.task
-        old = set(map(id, jax.tree.leaves(state)))
-        stops: list[Stop] = []
-        updates: list[Params] = []
+    def _drop_dims(self, arrays: StateArrays) -> tuple[StateArrays, Any]:
+        """Drops the replica dims. With the inverse, what is unchanged needs no turn."""
+        local = self._context.drop_replica_dims(arrays)
+
+        def choose(old: Any, before: Any, after: Any, new: Any) -> Any:
+            return old if after is before else new
+
+        return local, lambda state: jax.tree.map(
+            choose, arrays, local, state, self._context.add_replica_dims(state)
+        )
+
+    def _run(self, state: StateArrays, batch: Batch, active: ActiveExchanges) -> Any:
+        """Runs the usual step, and notes the gradients and the optimizer's updates.
+
+        Each stop of the gradient comes with the names of the layers that it completes.
+        """
+        plan, model, task = self._context.plan, self._context.model, self._context.task
+        noted: list[Params] = []
 
         def update(gradients: Params, *args: Any) -> Any:
-            stops.append(Stop((gradients, metrics, changed)))
             result = task.optimizer.update(gradients, *args)
-            updates.append(result[0])
+            noted.extend((gradients, result[0]))
             return result
 
-        metrics, gradients, variables = member_step.compute_gradients(
-            state, batch, model, active
-        )
-        gradients, mixers = model.reduce_compressed(gradients, state.mixers)
-        state = state._replace(variables=variables, mixers=mixers)
+        if plan.offload == "parameters":
+            result = differentiate_by_blocks(model, state.params, batch)
+            metrics, gradients = result.metrics, result.gradients
+        else:
+            metrics, gradients, variables = member_step.compute_gradients(
+                state, batch, model, active
+            )
+            gradients, mixers = model.reduce_compressed(gradients, state.mixers)
+            state = state._replace(variables=variables, mixers=mixers)
+        computed = metrics, state.variables, state.mixers
         state, leaves = member_step.exchange_gradients(
             state, jax.tree.leaves(gradients), model, active
         )
-        changed = [x for x in jax.tree.leaves(state) if id(x) not in old]
         noting = optax.GradientTransformation(task.optimizer.init, update)
         state = member_step.update_and_exchange(
             state, leaves, task.with_optimizer(noting), model, active
         )
-        return state, metrics, stops, updates[0]
+        gradients, updates = noted
+        if plan.offload == "optimizer":
+            return state, metrics, [(Stop((gradients, computed)), [_SHARED])], updates
+        by_layer, spills = _group(self.layers, gradients), plan.remat == "offload"
+        stops: list[Any] = [(Stop(x, x if spills else None), []) for x in result.inputs]
+        stops += [(Stop(x, [by_layer[n] for n in ns]), ns) for x, ns in result.backward]
+        return state, metrics, stops, None
 
-    def _run_by_blocks(
-        self, state: StateArrays, batch: Batch, active: ActiveExchanges
-    ) -> Any:
-        """Runs a step whose only exchanges are plain means of the gradients."""
-        context = self._context
-        result = differentiate_by_blocks(context.model, state.params, batch)
-        leaves, treedef = jax.tree.flatten(result.gradients)
-        for bound, _ in active:
-            with bound.named_scope():
-                for i in bound.exchange.leaves if bound.wire.size > 1 else ():
-                    [leaves[i]] = average_uncompressed([leaves[i]], bound.wire)
-        gradients = jax.tree.unflatten(treedef, leaves)
-        by_layer = _group(self.layers, gradients)
-        spills_inputs = context.plan.remat == "offload"
-        stops = [Stop(x, x if spills_inputs else None) for x in result.inputs]
-        stops += [Stop(x, [by_layer[n] for n in names]) for x, names in result.backward]
-        updates, optimizer = context.task.optimizer.update(
-            gradients, state.optimizer, state.params
-        )
-        params = optax.apply_updates(state.params, updates)
-        state = state._replace(params=params, optimizer=optimizer)
-        return state, result.metrics, stops, None
-
-    def _list_updates(self, state: StateArrays, params: Params) -> list[Stop]:
-        """Returns a stop for each layer's optimizer state and its part of `params`."""
-        optimizer = _group(self._optimizer_layers, state.optimizer)
-        own = _group(self.layers, params) if params else defaultdict(list)
+    def _list_updates(self, state: StateArrays, updates: Params = None) -> list[Stop]:
+        """Returns a stop for each layer's state on the host, and its `updates`."""
+        kept = _group(self._labels, state)
+        kept[_SHARED] = _group(self._labels.optimizer, state.optimizer)[_SHARED]
+        own = _group(self.layers, updates) if updates else defaultdict(list)
         names = (_SHARED, *count_updated_values(self._context.plan))
-        return [Stop((optimizer[name], own[name])) for name in names]
+        return [Stop((kept[name], own[name])) for name in names]
+
+
+def _label(state: Tree, layers: list[str]) -> Tree:
+    """Names the layers in a rule's state, whose lists have an array for each leaf."""
+    return jax.tree.map(
+        lambda node: layers if isinstance(node, list) else _SHARED,
+        state,
+        is_leaf=lambda node: isinstance(node, list),
+    )
 
 
 def _place(sharding: Any, layer: str) -> Any:

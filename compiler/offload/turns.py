@@ -64,6 +64,26 @@ def move(array: jax.Array, memory_kind: str) -> jax.Array:
     return jax.make_array_from_single_device_arrays(array.shape, sharding, copies)
 
 
+def move_tree(tree: Tree, memory_kind: str) -> Tree:
+    """Like `move`, for each array of a tree."""
+    return jax.tree.map(lambda array: move(array, memory_kind), tree)
+
+
+def jit_by_array(function: Any, out_shardings: Tree, donate_argnums: Any = ()) -> Any:
+    """Like `jax.jit`, for trees on the host, whose arrays visit the device in turn."""
+
+    def apply(sharding: Any, *arrays: jax.Array) -> jax.Array:
+        jitted = jax.jit(function, out_shardings=sharding.with_memory_kind(DEVICE))
+        result = move(jitted(*move_tree(arrays, DEVICE)), HOST).block_until_ready()
+        for position in jax.tree.leaves(donate_argnums):
+            arrays[position].delete()
+        return result
+
+    return lambda *trees: jax.tree.map(
+        apply, *(jax.tree.broadcast(x, trees[0]) for x in (out_shardings, *trees))
+    )
+
+
 class Turns:
     """A function in turns. Calling it returns once the last has ended.
 
@@ -265,13 +285,20 @@ def _split(jaxpr: core.Jaxpr, stops: Sequence[Stop]) -> list[list[core.JaxprEqn]
     """Returns the equations of each turn."""
     pending = dict(enumerate(jaxpr.eqns))
     producers = {v: i for i, equation in pending.items() for v in equation.outvars}
+    # Each turn drops an argument's replica dims anew, or the device would keep a copy.
+    views = {
+        i
+        for i, e in pending.items()
+        if e.primitive.name == "reshape"
+        and producers.keys().isdisjoint(_list_variables(e.invars))
+    } - set(map(producers.get, _list_variables(jaxpr.outvars)))
     turns = []
     for stop in stops:
         wanted, taken = _list_variables(stop), {}
         wanted += _find_sums(pending.values(), _list_variables(stop.spilled))
         while wanted:
             if (index := producers.get(wanted.pop())) in pending:
-                taken[index] = pending.pop(index)
+                taken[index] = pending[index] if index in views else pending.pop(index)
                 wanted += _list_variables(taken[index].invars)
         if taken:
             turns.append([taken[index] for index in sorted(taken)])

@@ -55,7 +55,8 @@ _Side = tuple[_LocalDim, ...]  # The rows or the columns of a matrix.
 class ParamLayout:
     """How the mesh cuts the parameters that a device updates. By default, not at all.
 
-    If it does, the methods must run inside `shard_map`.
+    If it does, the methods must run inside `shard_map`. If `layers` names one for each
+    tensor, no stack and no message joins two of them.
 
     Example:
         >>> arrays = {"w": jnp.ones((3, 2, 4))}  # Two matrices of 3 x 4.
@@ -65,8 +66,12 @@ class ParamLayout:
     """
 
     def __init__(
-        self, axes: Sequence[MeshAxis] = (), tensors: Sequence[TensorSpec] = ()
+        self,
+        axes: Sequence[MeshAxis] = (),
+        tensors: Sequence[TensorSpec] = (),
+        layers: Sequence[str] = (),
     ) -> None:
+        self._layers = {t.path: name for t, name in zip(tensors, layers, strict=False)}
         self._groups = {
             a.name: DeviceGroup(a.name, a.size, f"{SCOPE}{a.name}.{OPTIMIZER_SCOPE}")
             for a in axes
@@ -94,9 +99,9 @@ class ParamLayout:
         stacks = defaultdict(list)
         for path, shard in shards.items():
             rows, columns = (self._merge_dims(path, shard, d) for d in matrices[path])
-            stacks[rows, columns, shard.dtype].append(path)
+            stacks[rows, columns, shard.dtype, self._layers.get(path)].append(path)
         results = {}
-        for (rows, columns, _), paths in stacks.items():
+        for (rows, columns, *_), paths in stacks.items():
             shape = [dim.size for dim in (*rows, *columns)]
             moved = [jnp.moveaxis(shards[p], *_move_last(matrices[p])) for p in paths]
             stack = jnp.concatenate([x.reshape(-1, *shape) for x in moved])
@@ -114,9 +119,12 @@ class ParamLayout:
         cutting_axes = [list_axes_within_layers(t) if t else () for t in tensors]
         wires = [mesh_wire(group.axis, group.size) for group in self._groups.values()]
         sums = list(partial_sums.values())
-        for axis in find_sharding_axes(wires, cutting_axes):
-            with jax.named_scope(self._groups[axis.wire.axis].scope):
-                sums = sum_over_shards(sums, [axis])
+        layers = list(map(self._layers.get, partial_sums))
+        for layer in dict.fromkeys(layers):
+            own = [x if layers[i] == layer else () for i, x in enumerate(cutting_axes)]
+            for axis in find_sharding_axes(wires, own):
+                with jax.named_scope(self._groups[axis.wire.axis].scope):
+                    sums = sum_over_shards(sums, [axis])
         return dict(zip(partial_sums, sums, strict=True))
 
     def _merge_dims(self, path: str, shard: jax.Array, dims: Sequence[int]) -> _Side:

@@ -25,6 +25,7 @@ from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
 from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
+from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.clipping import clip_by_global_norm, find_param_sharding_axes
 from diamond.compiler.step.context import make_sharded_model
 from diamond.compiler.step.task import Task
@@ -140,7 +141,7 @@ def _trace_optimizer(plan: Plan, task: Task, param_shapes: Any) -> list[_Collect
     for_shards = task.optimizer_traits.for_shards
     if for_shards is None or not any(t.cuts for t in plan.tensors):
         return []
-    optimizer = for_shards(ParamLayout(plan.axes, plan.tensors))
+    optimizer = for_shards(ParamLayout(plan.axes, plan.tensors, name_layers(plan)))
     treedef = jax.tree.structure(param_shapes)
     shards = jax.tree.unflatten(treedef, to_shapes(plan.local_tensors))
     state = jax.eval_shape(optimizer.init, shards)

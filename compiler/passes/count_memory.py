@@ -18,7 +18,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.offload.layers import offload_memory
+from diamond.compiler.offload.layers import place_memory
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.parallelism.zero_compressed import (
     is_compressed_zero,
@@ -47,9 +47,7 @@ def count_memory(plan: Plan) -> Plan:
         *_count_exchange_states(plan, dtype),
         MemoryItem("batch", plan.batch_bytes),
     )
-    if plan.offload != "none":
-        memory = tuple(offload_memory(plan, memory))
-    return replace(plan, memory=memory)
+    return replace(plan, memory=place_memory(plan, memory))
 
 
 def list_stored_tensors(plan: Plan) -> list[TensorSpec]:

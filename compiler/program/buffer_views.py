@@ -8,9 +8,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import NamedSharding, PartitionSpec, Sharding
+from jax.sharding import PartitionSpec, Sharding
 
-from diamond.compiler.offload.turns import HOST
+from diamond.compiler.offload.turns import DEVICE, HOST, move
 from diamond.compiler.step.shared_arrays import mark_shared
 
 
@@ -22,8 +22,11 @@ def reshape_shards(
     On a CPU nothing is copied, and devices with the same part share its memory. The
     result must therefore never be written to.
     """
-    if sharding.memory_kind == HOST:  # Offloaded parameters have no replica dims.
-        return array
+    if sharding.memory_kind == HOST:
+        if array.shape != shape:
+            near = sharding.with_memory_kind(DEVICE)
+            array = reshape_shards(move(array, DEVICE), shape, near)
+        return move(array, HOST).block_until_ready()
     shard_shape = sharding.shard_shape(shape)
     parts: dict[str, Any] = {}
     shards = []
@@ -49,7 +52,7 @@ def shard_one_replica(array: Any, shape: tuple[int, ...]) -> Any:
         return array.sharding
     sizes = zip(array.sharding.spec, shape, strict=False)
     spec = PartitionSpec(*(None if size == 1 else axes for axes, size in sizes))
-    return NamedSharding(array.sharding.mesh, spec)
+    return array.sharding.update(spec=spec)
 
 
 def assemble_local_shards(array: jax.Array) -> np.ndarray:

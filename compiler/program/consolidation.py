@@ -22,10 +22,11 @@ MeasureFn = Callable[[Params, Batch], Metrics]
 class Consolidation:
     """The jitted functions that turn a state's replicas into one model.
 
-    The members of an ensemble or a population keep their leading dim.
+    The members of an ensemble or a population keep their leading dim. `jit` may
+    apply a function to each array by itself.
     """
 
-    def __init__(self, context: StepContext) -> None:
+    def __init__(self, context: StepContext, jit: Callable[..., Any] = jax.jit) -> None:
         self._context = context
         self._num_member_dims = 1 if find_member_axis(context.plan.axes) else 0
         self._num_leading_dims = len(context.replica_dims.params)
@@ -36,14 +37,10 @@ class Consolidation:
             specs = jax.tree.map(lambda spec: PartitionSpec(axis.name, *spec), specs)
         params, variables = context.make_shardings(specs)
         trained, self._frozen_shardings = context.frozen.split(params)
-        self._average_trained = jax.jit(
-            self._average, out_shardings=(trained, variables)
-        )
-        self._average_frozen = jax.jit(
-            self._average, out_shardings=self._frozen_shardings
-        )
+        self._average_trained = jit(self._average, out_shardings=(trained, variables))
+        self._average_frozen = jit(self._average, out_shardings=self._frozen_shardings)
         replicated = context.make_shardings(PartitionSpec())
-        self._are_equal = jax.jit(self._compare_checksums, out_shardings=replicated)
+        self._are_equal = jit(self._compare_checksums, out_shardings=replicated)
 
     def run(
         self,
@@ -75,7 +72,7 @@ class Consolidation:
             mark_shared(frozen)  # The result has the state's own arrays.
         elif frozen is not None:
             # They may have diverged before they were frozen, in a state of the user's.
-            if not self._are_equal(frozen):
+            if not all(jax.tree.leaves(self._are_equal(frozen))):
                 frozen = self._average_frozen(frozen)
             elif keeps_dims:
                 frozen = jax.tree.map(self._view, frozen)
@@ -122,4 +119,5 @@ class Consolidation:
 
     def _select(self, x: jax.Array, sharding: Any) -> jax.Array:
         shape = tuple(n for dim, n in enumerate(x.shape) if dim not in self._dims)
+        sharding = sharding.with_memory_kind(x.sharding.memory_kind)
         return reshape_shards(x, shape, sharding)

@@ -48,6 +48,7 @@ class Executables:
         batch_shardings: Sharding of each array in a training batch.
         eval_shardings: Sharding of each array in an evaluation batch.
         measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
+        measure_locally: `Task.measure` of NumPy parameters, on one device.
         check_examples: Raises if the model cannot evaluate a batch of host arrays.
         frozen: The parameters that no step changes, donates or copies.
         average: Maintains a running average of the parameters. None if not configured.
@@ -96,6 +97,7 @@ class Executables:
         self.periods = make_periods(plan, mesh, specs.metrics)
         measure = self._consolidation.accept_dims(make_measure(plan.axes, task))
         self.measure = jax.jit(measure, out_shardings=replicated)
+        self.measure_locally: Callable[[Params, Any], Metrics] = jax.jit(task.measure)
         self.check_examples: Callable[[Any], object] = lambda batch: None
         self.population = find_population_axis(plan.axes)
 

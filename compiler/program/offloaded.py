@@ -10,15 +10,19 @@ from diamond.compiler.collector import pause_collector
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.offload.gradient import Sections, select_block
 from diamond.compiler.offload.step import OffloadedLowering
-from diamond.compiler.offload.turns import DEVICE, HOST, Turns, move
+from diamond.compiler.offload.turns import DEVICE, HOST, Turns, jit_by_array, move_tree
+from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import IN_HOST_MEMORY, ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import DueExchanges, list_step_variants
 from diamond.compiler.program.abstract_step import AbstractStep
 from diamond.compiler.program.certify import count_temporary_bytes
+from diamond.compiler.program.consolidation import Consolidation
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.liveness import count_host_bytes, estimate_peak_bytes
 from diamond.compiler.step.context import StepContext
+from diamond.compiler.step.ensembles import make_measure
+from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
 
@@ -116,13 +120,8 @@ class OffloadedExecutables(Executables):
         self, arrays: StateArrays, exchanges: frozenset[str]
     ) -> StateArrays:
         """Like the original, but what no exchange changes stays where it is."""
-        start = self._lowering.make_start(exchanges)
-        shardings = self._offloaded.shardings
-        rules, mixers = jax.jit(
-            lambda arrays: start(arrays)[2:4],
-            out_shardings=(shardings.rules, shardings.mixers),
-        )(arrays)
-        return arrays._replace(rules=rules, mixers=mixers)
+        started: StateArrays = self._offloaded.make_start_turns(exchanges)(arrays)
+        return started
 
 
 class StreamedExecutables(OffloadedExecutables):
@@ -136,22 +135,28 @@ class StreamedExecutables(OffloadedExecutables):
         self, plan: Plan, task: Task, mesh: Mesh, batch_shapes: BatchShapes
     ) -> None:
         super().__init__(plan, task, mesh, batch_shapes)
+        context, place = self._context, self._offloaded.place_params
         # Pretrained weights are read straight into host memory.
-        self._param_shardings = self._offloaded.shardings.params
+        self._param_shardings = place(context.specs.one_replica)
         self._init_params = lambda key: self._load_params(lambda shapes: shapes, key)
-        shapes = task.abstract_params()
-        sections = Sections(task.measure, select_block(shapes, 0), len(shapes[BLOCKS]))
-        replicated = self._context.make_shardings(jax.sharding.PartitionSpec())
+        self._consolidation = Consolidation(context, jit_by_array)
+        if (decay := plan.average_decay) is not None:
+            shardings = place(context.specs.owned)
+            self.average = ParameterAverage(decay, shardings, self.frozen, jit_by_array)
+        replicated = context.make_shardings(jax.sharding.PartitionSpec())
+        sections = _cut_measure(plan, task)
         embed, block, head = (
-            partial(_map_examples, section, plan.accumulate)
-            for section in (sections.embed, sections.block, sections.head)
+            partial(_map_examples, section, plan.accumulate) for section in sections
         )
         self.sections = (
             jax.jit(embed),
             jax.jit(block),
             jax.jit(head, out_shardings=replicated),
         )
-        self.measure: Any = self._measure
+        fetch = partial(move_tree, memory_kind=DEVICE)
+        self.measure: Any = partial(_measure, self.sections, fetch)
+        local = tuple(map(jax.jit, sections))
+        self.measure_locally = partial(_measure, local, jax.device_put)
 
     def _init_leaves(
         self, shardings: dict[int, Any], key: jax.Array
@@ -165,25 +170,51 @@ class StreamedExecutables(OffloadedExecutables):
                 if layers[index] == layer
             }
             initial = super()._init_leaves(own, key)
-            leaves |= jax.block_until_ready(_move_tree(initial, HOST))
+            leaves |= jax.block_until_ready(move_tree(initial, HOST))
             del initial
         return leaves
 
     def consolidate(
-        self, state: StateArrays | State, *, keeps_dims: bool = False, **_: Any
+        self, state: StateArrays | State, *, equal_axis: str | None = None, **_: Any
     ) -> Params:
-        """Copies the model to the devices, unless it is only meant for `measure`."""
-        return state.params if keeps_dims else _move_tree(state.params, DEVICE)
+        """Like the original, but the model stays in host memory."""
+        if self._context.replica_dims.params:
+            return super().consolidate(state, equal_axis=equal_axis)
+        return getattr(state, "average", None) or state.params
 
-    def _measure(self, params: Params, batch: Batch) -> Metrics:
-        (embed, apply_block, head), blocks = self.sections, params[BLOCKS]
-        others = _move_tree({n: x for n, x in params.items() if n != BLOCKS}, DEVICE)
-        x = embed(others, None, batch)
-        for index in range(len(blocks)):
-            block = _move_tree(blocks[str(index)], DEVICE)  # The last one computes.
-            x = apply_block({BLOCKS: block}, jax.block_until_ready(x), batch)
-        metrics: Metrics = head(others, x, batch)
-        return metrics
+
+def _cut_measure(plan: Plan, task: Task) -> tuple[Any, Any, Any]:
+    """Returns the sections of an evaluation. Dim 1 of their `x` has any members."""
+    shapes = task.abstract_params()
+    layers, num_blocks = select_block(shapes, 0), len(shapes[BLOCKS])
+    one = Sections(task.measure, layers, num_blocks)
+    if find_member_axis(plan.axes) is None:
+        return one.embed, one.block, one.head
+
+    def cut_head(function: Any) -> Any:
+        head = Sections(function, layers, num_blocks).head
+        return lambda member, batch: head(member[0], member[1], batch)
+
+    # Of a member, its last layers and their input stand for its parameters.
+    parts = task.predictions and task.predictions._replace(
+        predict=cut_head(task.predictions.predict),
+        model_metrics=cut_head(task.predictions.model_metrics),
+    )
+    heads = task._replace(measure=cut_head(task.measure), predictions=parts)
+    measure = make_measure(plan.axes, heads)
+    embed, block = (jax.vmap(f, (0, 1, None), 1) for f in (one.embed, one.block))
+    return embed, block, lambda own, x, batch: measure((own, x.swapaxes(0, 1)), batch)
+
+
+def _measure(sections: Any, fetch: Any, params: Params, batch: Batch) -> Metrics:
+    (embed, apply_block, head), blocks = sections, params[BLOCKS]
+    others = fetch({n: x for n, x in params.items() if n != BLOCKS})
+    x = embed(others, None, batch)
+    for index in range(len(blocks)):
+        block = fetch(blocks[str(index)])  # The last one computes.
+        x = apply_block({BLOCKS: block}, jax.block_until_ready(x), batch)
+    metrics: Metrics = head(others, x, batch)
+    return metrics
 
 
 def _map_examples(section: Any, count: int, layers: Params, *rows: Any) -> Any:
@@ -193,7 +224,3 @@ def _map_examples(section: Any, count: int, layers: Params, *rows: Any) -> Any:
     )
     results = jax.lax.map(lambda part: section(layers, *part), parts)
     return jax.tree.map(lambda x: x.swapaxes(0, 1).reshape(-1, *x.shape[2:]), results)
-
-
-def _move_tree(tree: Any, memory_kind: str) -> Any:
-    return jax.tree.map(lambda array: move(array, memory_kind), tree)

@@ -18,6 +18,7 @@ from jax.sharding import Mesh
 
 from diamond.compiler.cost.machine import find_transport, look_up_machine
 from diamond.compiler.deprecated import Stacking, accept_old_keys
+from diamond.compiler.offload.turns import DEVICE, move_tree
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.model_axes import find_model_axes
 from diamond.compiler.parallelism.sequence import make_zigzag_order
@@ -229,7 +230,7 @@ class Program:
         return accept_old_keys(exported, stackings)
 
     def _average_replicas(self, state: State) -> Params:
-        return self.executables.consolidate(self._place(state))
+        return move_tree(self.executables.consolidate(self._place(state)), DEVICE)
 
     def local_params(self, state: State, *, equal_axis: str | None = None) -> Params:
         """Returns the replica-averaged parameters and variables as NumPy arrays.

@@ -30,6 +30,7 @@ from diamond.compiler.parallelism.sharding import (
 )
 from diamond.compiler.plan import Agreement, Exchange, Plan
 from diamond.compiler.plan.scopes import SCOPE
+from diamond.compiler.step.by_layer import mix_by_layer
 from diamond.dsl.vocabulary import AllReduce, Call, Local
 
 
@@ -127,10 +128,11 @@ def bind_exchange(
     fragment = f".{exchange.fragment}" if exchange.fragment else ""
     subject = f"{agreement.axis}.{exchange.subject}"
     is_last_fragment = exchange.fragment == count_fragments(agreement) - 1
+    mixer = make_mixer(agreement.centralization, agreement.compression, context)
     return BoundExchange(
         exchange=exchange,
         rule=bind_rule(plan, agreement, context),
-        mixer=make_mixer(agreement.centralization, agreement.compression, context),
+        mixer=mix_by_layer(mixer, plan, exchange.leaves),
         wire=wire,
         rule_key=make_rule_key(agreement) + fragment,
         mixer_key=f"{subject}.{agreement.codec_index}{fragment}",

@@ -26,6 +26,7 @@ from diamond.compiler.step.bound_exchanges import (
     BoundExchange,
     bind_exchanges,
 )
+from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.clipping import find_param_sharding_axes, with_clipping
 from diamond.compiler.step.frozen import FrozenLeaves, find_frozen_leaves
 from diamond.compiler.step.replica_gradient import ShardedModel
@@ -161,7 +162,7 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     needs_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = task.optimizer
     if for_shards := task.optimizer_traits.for_shards:
-        optimizer = for_shards(ParamLayout(plan.axes, plan.tensors))
+        optimizer = for_shards(ParamLayout(plan.axes, plan.tensors, name_layers(plan)))
     optimizer = with_clipping(optimizer, plan.clip, sharding_axes, needs_gradient)
     return StepContext(
         plan=plan,

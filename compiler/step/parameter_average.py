@@ -17,6 +17,9 @@ averaging", SIAM Journal on Control and Optimization 30 (4), 1992. The warm-up f
 TensorFlow's `tf.train.ExponentialMovingAverage`.
 """
 
+from collections.abc import Callable
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 
@@ -33,6 +36,7 @@ class ParameterAverage:
         shardings: Sharding of each leaf of the average, structured like the parameters.
             Programs shard the average like the optimizer state.
         frozen: The parameters that no step changes.
+        jit: Compiles a function that treats each array by itself.
 
     Example:
         >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
@@ -43,14 +47,19 @@ class ParameterAverage:
     """
 
     def __init__(
-        self, decay: float, shardings: Params, frozen: FrozenLeaves | None = None
+        self,
+        decay: float,
+        shardings: Params,
+        frozen: FrozenLeaves | None = None,
+        jit: Callable[..., Any] = jax.jit,
     ) -> None:
         self._decay, self._frozen = decay, frozen or FrozenLeaves()
         shardings, _ = self._frozen.split(shardings)
-        self._copy = jax.jit(
+        self._shardings = shardings
+        self._copy = jit(
             lambda params: jax.tree.map(jnp.copy, params), out_shardings=shardings
         )
-        self._update = jax.jit(self._blend, out_shardings=shardings, donate_argnums=0)
+        self._update = jit(self._blend, out_shardings=shardings, donate_argnums=0)
 
     def init(self, params: Params) -> Params:
         """Returns the average before the first step: a copy, as `update` donates it."""
@@ -60,7 +69,8 @@ class ParameterAverage:
     def init_shapes(self, params: Params) -> Params:
         """Like `init`, for sharded `ShapeDtypeStruct`s."""
         trained, frozen = self._frozen.split(params)
-        return self._frozen.join(self._copy.eval_shape(trained), frozen)
+        own = jax.tree.map(lambda x, s: x.update(sharding=s), trained, self._shardings)
+        return self._frozen.join(own, frozen)
 
     def update(self, average: Params, params: Params, step: int) -> Params:
         """Returns the updated average.

@@ -1,29 +1,35 @@
 """What cannot be combined with `train.offload`, which takes the layers in turn."""
 
 from collections.abc import Iterator
+from typing import Any
 
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.timeline import iter_phases
-from diamond.dsl.vocabulary.centralization import ParameterServer
-from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
+from diamond.dsl.vocabulary.compression import NoCompression, OneBit, Qsgd
+from diamond.dsl.vocabulary.members import STALE_RULES
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.optax.traits import JOINS_LAYERS
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
-    Expert,
-    Features,
-    Pipeline,
+    Population,
+    Rows,
     Sequence,
     Tensor,
     Zero,
 )
-from diamond.dsl.vocabulary.roles import get_partition
-from diamond.dsl.vocabulary.scheme import Replicas, Scheme
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 
 # The other setting's place, its name with the reason, and a way out.
 Conflict = tuple[SchemePath, str, str]
 _KEEP = "use `offload = optimizer`"
+_NOT_BY_LAYER: dict[Any, str] = {
+    Qsgd: "its random numbers depend on a value's place in the whole model",
+    OneBit: "it encodes the momentum of all layers together",
+    AllReduce: "`adasum` combines all layers together",
+    **dict.fromkeys(STALE_RULES, "it reads old versions of the whole model"),
+}
 
 
 def check_offload(scheme: Scheme) -> Iterator[Finding]:
@@ -51,12 +57,7 @@ def _iter_optimizer_conflicts(scheme: Scheme) -> Iterator[Conflict]:
         reason = "`parameter_server`: its shards are flat, and have no layers"
         yield ("replicas", block.axis, "centralization"), reason, "use `zero`"
     for clause in scheme.parallelism:
-        if isinstance(clause.strategy, Pipeline):
-            reason = "`pipeline`: a stage keeps its blocks in one array"
-            yield ("parallelism", clause.axis), reason, "use `zero`"
-        elif not isinstance(
-            clause.strategy, Zero | Tensor | Sequence | Expert | Features | Ensemble
-        ):
+        if isinstance(clause.strategy, Rows | Population):
             reason = f"`{term_name(clause.strategy)}`, which handles the state itself"
             yield ("parallelism", clause.axis), reason, "remove `offload`"
 
@@ -68,26 +69,14 @@ def _iter_parameter_conflicts(scheme: Scheme) -> Iterator[Conflict]:
         yield ("model", "dropout"), reason, f"remove it, or {_KEEP}"
     elif model is not None and not isinstance(model, Transformer):
         yield ("model",), f"`{term_name(model)}`, which has no equal blocks", _KEEP
-    if scheme.train.average is not None:
-        reason = "`average`, which keeps a second model on the device"
-        yield ("train", "average"), reason, f"remove it, or {_KEEP}"
-    if get_partition(scheme) is not None:
-        reason = "a `partition`: each site evaluates the whole model on its device"
-        yield ("data", "partition"), reason, _KEEP
-    for block in scheme.replicas:
-        if block != Replicas(block.axis):
-            reason = (
-                f"the exchange over `{block.axis}`: only a plain, synchronous mean can "
-                "be taken block by block"
-            )
-            advice = f"write `replicas over {block.axis} {{ }}`, or {_KEEP}"
-            yield ("replicas", block.axis), reason, advice
+    for kind, why in _NOT_BY_LAYER.items():
+        for phase, term in iter_phases(scheme, kind):
+            if kind is not AllReduce or term.reduce == "adasum":
+                yield phase.path, f"`{phase.name}` over `{phase.axis}`: {why}", _KEEP
     for clause in scheme.parallelism:
         strategy, path = clause.strategy, ("parallelism", clause.axis)
-        if not isinstance(strategy, Zero | Tensor | Sequence):
-            reason = (
-                f"`{term_name(strategy)}`: only dense blocks of one model take turns"
-            )
+        if not isinstance(strategy, Zero | Tensor | Sequence | Ensemble):
+            reason = f"`{term_name(strategy)}`: only separate, dense blocks take turns"
             yield path, reason, _KEEP
         elif isinstance(strategy, Zero) and strategy != Zero(3, NoCompression()):
             reason = "this `zero`, which gathers or encodes all blocks at once"

@@ -98,7 +98,8 @@ def check_sums_suffice(task: Task) -> None:
 
 def make_site_measure(program: Program) -> MeasureFn:
     """Returns a function that sums `Task.measure` over some rows of the examples."""
-    measure, regime = jax.jit(program.task.measure), find_regime(program.scheme.model)
+    measure = program.executables.measure_locally
+    regime = find_regime(program.scheme.model)
     batch_size = (
         ROWS_WITHOUT_BATCH if regime.step_reads_all_rows else program.plan.batch
     )

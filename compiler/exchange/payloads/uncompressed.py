@@ -11,6 +11,7 @@ from collections.abc import Container, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import (
@@ -94,24 +95,25 @@ def exempt_leaves(
     if len(uncompressed) == num_leaves:
         # Every leaf is exempt, so report the exchange as a plain all-reduce.
         compressor = compressor._replace(
-            init=lambda values: (),
-            mean=lambda values, state, wire, pattern: (values, state),
             equations=("{y} = mean of {x}",),
             route="sum",
             reason="nothing is compressed, so an all-reduce can sum the values",
         )
 
+    def init(values: Leaves) -> State:
+        lossy = omit_leaves(values, uncompressed)
+        return compressor.init(lossy) if jax.tree.leaves(lossy) else ()
+
     def mean(
         values: Leaves, state: State, wire: Wire, pattern: int
     ) -> tuple[Leaves, State]:
         exact_means = average_uncompressed(select_leaves(values, uncompressed), wire)
-        lossy_means, state = compressor.mean(
-            omit_leaves(values, uncompressed), state, wire, pattern
-        )
-        return merge_leaves(lossy_means, exact_means), state
+        if jax.tree.leaves(lossy := omit_leaves(values, uncompressed)):
+            lossy, state = compressor.mean(lossy, state, wire, pattern)
+        return merge_leaves(lossy, exact_means), state
 
     masked = compressor._replace(
-        init=lambda values: compressor.init(omit_leaves(values, uncompressed)),
+        init=init,
         mean=mean,
         equations=(*compressor.equations, describe_uncompressed(reasons, num_leaves)),
     )

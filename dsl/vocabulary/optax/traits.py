@@ -32,10 +32,7 @@ NOT_ELEMENTWISE: dict[str, str] = {
 JOINS_SHARDS = frozenset({"muon"})
 
 # Those that cannot update one layer without the others, with the reason.
-JOINS_LAYERS = {
-    "muon": "it orthogonalizes the equal matrices of all layers as one stack",
-    **{name: why for name, why in NOT_ELEMENTWISE.items() if why == _USES_GLOBAL_SUMS},
-}
+JOINS_LAYERS = {n: x for n, x in NOT_ELEMENTWISE.items() if x == _USES_GLOBAL_SUMS}
 
 # Optimizers that never keep a running mean of gradients, whatever their arguments. They
 # are safe with deep gradient compression, which applies momentum itself.

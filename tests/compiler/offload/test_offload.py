@@ -28,6 +28,7 @@ from diamond.compiler.program.restored_state import place_state
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import (
+    Asynchronous,
     Call,
     CrossEntropy,
     Ema,
@@ -38,6 +39,7 @@ from diamond.dsl.vocabulary import (
     ParameterServer,
     Pipeline,
     Pipelined,
+    Qsgd,
     Scheme,
     Sequence,
     Tensor,
@@ -238,16 +240,14 @@ def test_more_compute_hides_the_copies_of_the_gradient() -> None:
 @pytest.mark.parametrize(
     ("axes", "settings", "words", "allows_optimizer"),
     [
-        ([("host", 2, {"compression": Int8()})], {}, "exchange over `host`", True),
-        ([("host", 2, {"consistency": Local(2)})], {}, "exchange over `host`", True),
+        ([("host", 2, {"compression": Qsgd()})], {}, "`qsgd` over `host`", True),
+        ([("host", 2, {"consistency": Asynchronous()})], {}, "old versions", True),
         ([("host", 2, Zero(2))], {}, "this `zero`", True),
         ([("host", 2, Zero(3, Int8()))], {}, "this `zero`", True),
         ([("seat", 2, Expert(experts=2))], {}, "`expert`", True),
-        ([], {"average": Ema(0.5)}, "`average`", True),
         ([], {"model": dataclasses.replace(DEEP, dropout=0.1)}, "`dropout`", True),
         ([], {"optimizer": Call("prodigy")}, "`prodigy`", False),
-        ([], {"optimizer": Call("muon", (("lr", 0.1),))}, "`muon`", False),
-        ([("stage", 3, Pipeline())], {}, "`pipeline`", False),
+        ([("stage", 3, Pipeline())], {}, "`pipeline`", True),
         ([("host", 2, {"centralization": ParameterServer()})], {}, "_server`", False),
     ],
 )

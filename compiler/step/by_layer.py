@@ -1,0 +1,55 @@
+"""Keeps layers apart where a step would join them, so that they can take turns."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+
+from diamond.compiler.exchange.contract import Leaves, Mixer, State
+from diamond.compiler.exchange.payloads.uncompressed import merge_leaves
+from diamond.compiler.plan import Plan
+from diamond.dsl.legality.layers import get_layer_name
+
+
+def name_layers(plan: Plan) -> list[str]:
+    """Returns the layer with which each tensor takes its turn, if any does."""
+    tensors = plan.tensors if plan.offload != "none" else ()
+    # A stage's blocks lie in one array for each kind of weight, which is copied whole.
+    return [t.path if t.is_stacked else get_layer_name(t.path) for t in tensors]
+
+
+def mix_by_layer(mixer: Mixer, plan: Plan, indices: Sequence[int]) -> Mixer:
+    """Gives each offloaded layer its own messages, and its state under its name.
+
+    The means stay the same, since no block or tile of a codec spans two tensors.
+    """
+    if plan.offload != "parameters":
+        return mixer
+    layers = list(map(name_layers(plan).__getitem__, indices))
+
+    def split(values: Leaves) -> Iterator[tuple[str, Leaves]]:
+        # A leaf keeps its position, which seeds its random numbers.
+        for name in dict.fromkeys(layers):
+            yield name, [x if layers[i] == name else None for i, x in enumerate(values)]
+
+    def init(values: Leaves) -> State:
+        states = {name: mixer.init(own) for name, own in split(values)}
+        return states if jax.tree.leaves(states) else mixer.init(values)
+
+    def mean(values: Leaves, state: State, pattern: int) -> tuple[Leaves, State]:
+        means, states, has_state = values, {}, isinstance(state, dict)
+        for name, own in split(values):
+            old = state[name] if has_state else state
+            own, states[name] = mixer.mean(own, old, pattern)
+            means = merge_leaves(own, means)
+        return means, states if has_state else state
+
+    def map_hook(hook: Any) -> Any:
+        return lambda params, state: (
+            {name: hook(own, state[name]) for name, own in split(params)}
+            if isinstance(state, dict)
+            else state
+        )
+
+    begin, on_move = map_hook(mixer.begin), map_hook(mixer.on_outer_move)
+    return mixer._replace(init=init, mean=mean, begin=begin, on_outer_move=on_move)
