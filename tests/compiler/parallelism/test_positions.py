@@ -76,7 +76,7 @@ def run(program, data):
     state, losses = program.init(jax.random.key(0)), []
     for step in range(2):
         state, metrics = program.step(state, data.batch_at(step))
-        losses.append(np.mean(metrics["loss"]))
+        losses.append(float(np.mean(metrics["loss"])))
     program.certify()
     params = program.task.export(program.member_params(state, 0))
     return losses, jax.tree.map(np.asarray, params)
