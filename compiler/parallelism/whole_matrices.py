@@ -82,6 +82,13 @@ class ParamLayout:
         """Returns the shape of the parameter that `shard` is a part of."""
         return self._sharded[path].shape if path in self._sharded else shard.shape
 
+    def select_rows(self, path: str, values: jax.Array) -> jax.Array:
+        """Cuts one value for each index of a parameter's first dim like that dim."""
+        for axis in self._sharded[path].cuts[0] if path in self._sharded else ():
+            parts = values.reshape(self._groups[axis].size, -1)
+            values = parts[jax.lax.axis_index(axis)]
+        return values
+
     def map_matrices(
         self,
         function: Callable[[jax.Array], jax.Array],

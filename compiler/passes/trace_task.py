@@ -25,6 +25,7 @@ from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.parallelism.sequence import count_token_chunks
 from diamond.compiler.parallelism.sharding import shard_tensors
+from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
 from diamond.compiler.passes.begin_plan import begin_plan
 from diamond.compiler.passes.check_elementwise import check_elementwise
 from diamond.compiler.passes.count_collectives import count_collectives
@@ -195,11 +196,14 @@ def _trace_shapes(
     elif traits.mask_trained is not None:
         pairs = zip(tensors, jax.tree.leaves(traits.mask_trained(params)), strict=True)
         tensors = tuple(replace(t, needs_gradient=m, is_updated=m) for t, m in pairs)
-    elif traits.opaque is not None:
+    if traits.opaque is not None and paths is None:
         # With adapters, the base weights are constants of the loss and do not
         # contribute to the clipping norm.
         clip = None if scheme.train.adapt else scheme.train.clip
-        optimizer = with_clipping(traits.opaque, clip, ())
+        separate = unstack_blocks(params) if is_stacked else params
+        mask = traits.mask_trained
+        needed = jax.tree.leaves(mask(separate)) if mask else None
+        optimizer = with_clipping(traits.opaque, clip, (), needed)
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
     plan = replace(plan, tensors=shard_tensors(tensors, plan.axes))

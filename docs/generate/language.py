@@ -35,6 +35,7 @@ PLACES = {
     ),
     "rope_scaling": ("Scaled rotary positions", "`rope_scaling` of `transformer`."),
     "adapter": ("Adapters", "`adapt` of `train`."),
+    "group": ("Groups of parameters", "A list, as `groups` of `train`."),
     "data": (
         "Data",
         "The name follows `data`, and the arguments are the block's settings.",

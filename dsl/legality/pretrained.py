@@ -7,14 +7,12 @@ model and trains low-rank adapters (LoRA) instead. The weights are not opened he
 from collections.abc import Iterator
 
 from diamond.dsl.legality.data import find_path_problem
-from diamond.dsl.legality.finding import Finding, PathLabel
+from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
-from diamond.dsl.vocabulary.models import Mlp, Transformer
-from diamond.dsl.vocabulary.parallelism import Ensemble, Expert
+from diamond.dsl.vocabulary.parallelism import Ensemble
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
@@ -40,36 +38,25 @@ def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_adapters(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the model, parallelism and compression support adapters.
+    """Checks that the compression supports adapters.
 
     Also warns if there are no pretrained weights, so that the frozen base is random.
     """
-    model = scheme.model
     setting_path = ("train", "adapt")
-    # `model` is None for a user-defined model, for which the runtime rejects `adapt`.
-    if scheme.train.adapt is None or model is None:
+    if scheme.train.adapt is None:
         return
-    # The message, the way out and the other setting of each conflict.
-    conflicts: list[tuple[str, str, PathLabel]] = []
-    remove = "remove `adapt` to train all parameters"
-    if not isinstance(model, Transformer | Mlp):
-        name = term_name(model)
-        message = f"`adapt` only supports `transformer` and `mlp`, not `{name}`"
-        conflicts.append((message, remove, (("model",), "the model")))
-    for axis, _ in iter_strategies(scheme, Expert):
-        message = "`adapt` does not support mixtures of experts"
-        conflicts.append((message, remove, (("parallelism", axis.name), "the experts")))
     for codec, _ in iter_phases(scheme, OneBit):
-        message = (
-            f"`onebit` over `{codec.axis}` needs the momentum of all parameters, but "
-            "`adapt` freezes most of them"
-        )
-        conflicts.append((message, "use another codec, such as `sign`", codec.label))
-    for message, advice, label in conflicts:
         yield Finding(
-            "D153", message, setting_path, help=advice, labels=(label,), is_unbuilt=True
+            "D153",
+            f"`onebit` over `{codec.axis}` needs the momentum of all parameters, but "
+            "`adapt` freezes most of them",
+            setting_path,
+            help="use another codec, such as `sign`",
+            labels=(codec.label,),
+            is_unbuilt=True,
         )
-    if scheme.train.pretrained is None:
+    # A user's model may bring trained weights of its own.
+    if scheme.train.pretrained is None and scheme.model is not None:
         yield Finding(
             "D153",
             "`adapt` freezes the base model, whose weights are randomly initialized",

@@ -19,6 +19,7 @@ from diamond.dsl.legality import (
     compression,
     consistency,
     data,
+    groups,
     layers,
     mesh,
     models,
@@ -89,6 +90,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     models.check_statistics,
     pretrained.check_pretrained_weights,
     pretrained.check_adapters,
+    groups.check_groups,
     sequence.check_window,
     models.check_rope,
     models.check_positions,
@@ -200,6 +202,17 @@ RUN_LENGTH_RULES: tuple[Rule, ...] = (
     no_effect.check_codec_warmups,
 )
 
+# These also hold for the optimizer of each group.
+OPTIMIZER_RULES: tuple[Rule, ...] = (
+    training.check_optimizer_call,
+    training.check_schedule_lengths,
+    training.check_schedule_warmups,
+    training.check_server_optimizer,
+    training.check_doubled_momentum,
+    sharding.check_sharded_optimizer,
+    offload.check_offload,
+)
+
 
 def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
     """Runs all legality rules and returns their errors and warnings, in rule order.
@@ -246,6 +259,8 @@ def _run_rules(rules: tuple[Rule, ...], scheme: Scheme) -> Iterator[Finding]:
     for rule in rules:
         if rule not in skipped_rules:
             yield from rule(scheme)
+            if rule in OPTIMIZER_RULES:
+                yield from groups.check_group_optimizers(rule, scheme)
 
 
 def _points_into(finding: Finding, prefixes: set[SchemePath]) -> bool:

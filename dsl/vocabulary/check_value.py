@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary.constraints import (
 LIST_EXAMPLES = {
     "metric": "`[f1, auroc]`",
     "augmentation": "`[flip, crop(pad = 4)]`",
+    "group": '`[group(paths = ["head/*"], rate = 10)]`',
     "compression": "`[int8, int4]`",
 }
 

@@ -211,6 +211,9 @@ class Lora(Term):
     alpha: float = arg(
         "scales the update by `alpha / rank`", default=16.0, exclusive_minimum=0.0
     )
+    targets: tuple[str, ...] = arg(
+        "glob patterns for the layers to adapt instead", default=()
+    )
 
 
 Model = Mlp | ConvNet | ResNet | Transformer | Clicks | PluginModel | SumsModel

@@ -280,7 +280,9 @@ def student_of(scheme: Scheme) -> Scheme:
         scheme,
         name=f"{scheme.name}_student",
         model=distill.model or scheme.model,
-        train=replace(scheme.train, steps=distill.steps, pretrained=None, adapt=None),
+        train=replace(
+            scheme.train, steps=distill.steps, pretrained=None, adapt=None, groups=()
+        ),
         parallelism=(),
         replicas=tuple(Replicas(axis.name) for axis in scheme.mesh),
         distill=None,

@@ -22,6 +22,7 @@ from diamond.dsl.vocabulary import (
     partition,
     redundancy,
     sums,
+    training,
 )
 from diamond.dsl.vocabulary import compression as codecs
 from diamond.dsl.vocabulary.arguments import Field, find_field
@@ -239,6 +240,7 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
     "model": MODELS,
     "rope_scaling": ROPE_SCALING,
     "adapter": (TermEntry("lora", models.Lora, cites=("hu2021lora",)),),
+    "group": (TermEntry("group", training.Group),),
     "data": DATA,
     "partition": PARTITIONS,
     "augmentation": (TermEntry("flip", data.Flip), TermEntry("crop", data.Crop)),

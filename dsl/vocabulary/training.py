@@ -59,6 +59,23 @@ class Call:
         object.__setattr__(self, "arguments", tuple(arguments))
 
 
+@record
+class Group(Term):
+    """Parameters that are trained in a way of their own, and whole under `adapt`.
+
+    Example:
+        >>> train = Train(groups=[Group(["embed*"], frozen=True)])
+    """
+
+    paths: tuple[str, ...] = arg("glob patterns for the paths of its parameters")
+    optimizer: Call | None = arg(
+        "replaces the optimizer of `train`", default=None, family="optimizer"
+    )
+    rate: float = arg("multiplies the optimizer's updates", default=1.0, minimum=0.0)
+    frozen: bool = arg("whether they keep their first values", default=False)
+    anew: bool = arg("whether they start without `pretrained`", default=False)
+
+
 @accept_old_arguments
 @record
 class Train(Term):
@@ -153,6 +170,11 @@ class Train(Term):
         "`optimizer` state, or with it the `parameters` and their gradients",
         default="none",
         choices=("none", "optimizer", "parameters"),
+    )
+    groups: tuple[Group, ...] = arg(
+        "groups of parameters; each parameter belongs to the first that matches it",
+        default=(),
+        family="group",
     )
 
 

@@ -78,6 +78,8 @@ def describe_run(
     if optimizer is None:
         optimizer = format_term(scheme.train.optimizer, with_defaults=True)
         schedules = _find_run_length_schedules(scheme.train.optimizer)
+    for call in filter(None, (group.optimizer for group in scheme.train.groups)):
+        schedules |= _find_run_length_schedules(call)
     return {
         "fields": fields,
         "scheme": text,
@@ -355,6 +357,8 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
         fields["train.pretrained"] = train.pretrained
     if train.adapt is not None:
         fields["train.adapt"] = to_text(train.adapt)
+    if train.groups:
+        fields["train.groups"] = ", ".join(map(to_text, train.groups))
     if train.statistics != "batch":
         fields["train.statistics"] = train.statistics
     if find_regime(scheme.model).may_converge:

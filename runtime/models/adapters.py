@@ -1,4 +1,4 @@
-"""Low-rank adaptation (LoRA) for fine-tuning the built-in models.
+"""Low-rank adaptation (LoRA) for fine-tuning any model.
 
 Each linear layer keeps its kernel W frozen and trains two small factors A and B:
 
@@ -6,50 +6,61 @@ Each linear layer keeps its kernel W frozen and trains two small factors A and B
 
 A starts random and B starts at zero, so adding adapters does not change the model's
 output. Frozen parameters need no gradients, optimizer state or communication. Use
-`add_adapters` on the model, `restrict_to_adapters` on the optimizer, and
-`merge_adapters` to export plain weights.
+`add_adapters` on the model, and `merge_adapters` to export plain weights.
 
 Reference: E. Hu, Y. Shen, P. Wallis, Z. Allen-Zhu, Y. Li, S. Wang, L. Wang and W. Chen,
 "LoRA: low-rank adaptation of large language models", arXiv 2106.09685, 2021.
 """
 
+import functools
 import math
-from collections.abc import Mapping
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
-import optax
 from flax import nnx
 from numpy.typing import NDArray
 
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.dsl.vocabulary.groups import ADAPTER_KEY, find_adapted_layer, is_target
 from diamond.dsl.vocabulary.models import Lora
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.models.dim_names import read_dim_names
+from diamond.runtime.models.functional import ModuleFactory, select_submodule
 from diamond.runtime.models.initial_noise import sample_normal_by_keys
 from diamond.runtime.models.layers import Dense
 
 M = TypeVar("M", bound=nnx.Module)
-ADAPTER_KEY = "adapter"  # Attribute of `Dense`, and thus a part of parameter paths.
 
 
 class Adapter(nnx.Module):
-    """The LoRA factors of a `Dense`: `a` is `[*inputs, rank]`, `b` `[rank, *outputs]`.
+    """The LoRA factors of a layer: `a` is `[*inputs, rank]`, `b` `[rank, *outputs]`.
 
     The factors inherit the kernel's dim names, so tensor parallelism shards `a` like
     the kernel's rows and `b` like its columns. `noise` is standard normal, like `a`.
     """
 
-    def __init__(self, dense: Dense, config: Lora, noise: jax.Array) -> None:
-        dims = dense.kernel.get_metadata("dims")
-        num_input_dims = len(dense.in_shape)
-        self.column_group, self.row_group = dense.column_group, dense.row_group
+    def __init__(self, layer: Any, config: Lora, noise: jax.Array) -> None:
+        shape, dims = layer.kernel.shape, read_dim_names(layer.kernel)
+        start, stop = _find_input_dims(layer)
+        self.column_group = getattr(layer, "column_group", None)
+        self.row_group = getattr(layer, "row_group", None)
         self.scale = config.alpha / config.rank
-        std = 1 / math.sqrt(math.prod(dense.in_shape))
-        self.a = nnx.Param(std * noise, dims=(*dims[:num_input_dims], "rank"))
-        b = jnp.zeros((config.rank, *dense.out_shape), jnp.float32)
-        self.b = nnx.Param(b, dims=("rank", *dims[num_input_dims:]))
+        std = 1 / math.sqrt(math.prod(shape[start:stop]))
+        self.a = nnx.Param(std * noise, dims=dims and (*dims[:stop], "rank"))
+        b = jnp.zeros((*shape[:start], config.rank, *shape[stop:]), jnp.float32)
+        self.b = nnx.Param(b, dims=dims and (*dims[:start], "rank", *dims[stop:]))
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[rows, inputs]` to a low-rank correction, `[rows, outputs]`."""
+        a, b = self.read_factors()
+        return self.scale * (x @ a.reshape(-1, len(b))) @ b.reshape(len(b), -1)
+
+    def read_factors(self) -> tuple[jax.Array, jax.Array]:
+        """Returns the values of `a` and `b`."""
         a, b = self.a[...], self.b[...]
         # The replicated factor gets only a partial gradient on each device, which
         # `copy_to_group` all-reduces.
@@ -57,20 +68,66 @@ class Adapter(nnx.Module):
             a = self.column_group.copy_to_group(a)
         if self.row_group is not None:
             b = self.row_group.copy_to_group(b)
-        rank = len(b)
-        return self.scale * (x @ a.reshape(-1, rank)) @ b.reshape(rank, -1)
+        return a, b
 
 
-def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
-    """Attaches an adapter to every `Dense` except the output head, in place.
+def _find_input_dims(layer: Any) -> tuple[int, int]:
+    """Returns the range of a kernel's input dims. Earlier dims stack matrices."""
+    rank = layer.kernel.ndim
+    if isinstance(layer, Dense):
+        return 0, len(layer.in_shape)
+    if isinstance(layer, nnx.LinearGeneral):
+        stop = rank - len(layer.out_features)
+        return stop - len(layer.in_features), stop
+    return rank - 2 if isinstance(layer, nnx.Linear) else 0, rank - 1
+
+
+def _add_update(kernel: Any, scale: float, a: Any, b: Any) -> Any:
+    """Returns `W + scale A B`, in NumPy or JAX."""
+    stack, rank = kernel.shape[: a.ndim + b.ndim - 2 - kernel.ndim], a.shape[-1]
+    product = a.reshape(*stack, -1, rank) @ b.reshape(*stack, rank, -1)
+    return (kernel + scale * product.reshape(kernel.shape)).astype(kernel.dtype)
+
+
+@functools.cache
+def _adapt_class(cls: Any) -> Any:
+    """Returns a subclass whose `kernel` includes the update, whoever reads it."""
+
+    def read_kernel(self: Any) -> Any:
+        kernel, factors = vars(self)["kernel"], self.adapter.read_factors()
+        return kernel.replace(_add_update(kernel[...], self.adapter.scale, *factors))
+
+    def call(self: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Applies the factors in turn, which spares a gradient of the kernel's size."""
+        if getattr(self, "batch_axis", None):
+            return cls.__call__(self, inputs, *args, **kwargs)
+        plain = object.__new__(cls)
+        vars(plain).update(vars(self))
+        y = plain(inputs, *args, **kwargs)
+        if cls is Dense:  # It has called its adapter, before its sum over devices.
+            return y
+        x, a, b = (x.astype(y.dtype) for x in (inputs, *self.adapter.read_factors()))
+        dims = sorted(dim % x.ndim for dim in getattr(self, "axis", [-1]))
+        low_rank = jnp.tensordot(x, a, (dims, list(range(len(dims)))))
+        return y + jnp.tensordot(self.adapter.scale * low_rank, b, 1)
+
+    # NNX goes by `vars`, so it stores and splits the kernel without the update.
+    kernel = property(read_kernel, lambda self, x: vars(self).update(kernel=x))
+    members: dict[str, Any] = {"kernel": kernel}
+    if cls in (Dense, nnx.Linear, nnx.LinearGeneral):
+        members["__call__"] = call
+    is_pytree = getattr(cls, "_pytree__is_pytree", True)
+    return type(cls)(cls.__name__, (cls,), members, pytree=is_pytree)
+
+
+def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs, place: str = "") -> M:
+    """Attaches an adapter to each target that has a `kernel`, in place.
 
     Args:
-        module: A built-in model or one of its blocks.
-        config: LoRA rank and alpha, or None to leave the module unchanged.
+        module: A model or a part of one, which is also returned.
+        config: LoRA settings, or None to leave the module unchanged.
         rngs: Source of the `params` key that initializes the A factors.
-
-    Returns:
-        The same module, for chaining.
+        place: The path of a part, such as `blocks/0/`.
 
     Example:
         >>> from diamond.dsl.vocabulary import Mlp
@@ -81,30 +138,51 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     """
     if config is None:
         return module
-    layers = [
-        layer
-        for path, layer in nnx.iter_graph(module)
-        if isinstance(layer, Dense) and path[-1:] != ("head",)
-    ]
-    shapes = [(*layer.in_shape, config.rank) for layer in layers]
-    samples = sample_normal_by_keys(rngs.params(), shapes)
+    layers = _find_targets(module, config.targets, place)
+    shapes = [(*x.kernel.shape[: _find_input_dims(x)[1]], config.rank) for x in layers]
+    samples = sample_normal_by_keys(rngs.params(), shapes) if layers else []
     for layer, noise in zip(layers, samples, strict=True):
-        layer.adapter = Adapter(layer, config, noise)
+        layer.adapter = nnx.data(Adapter(layer, config, noise))
+        object.__setattr__(layer, "__class__", _adapt_class(layer.__class__))
     return module
 
 
-def mask_adapters(params: Any) -> Any:
-    """Returns a tree like `params` that is True for the adapter factors."""
-    key = jax.tree_util.DictKey(ADAPTER_KEY)
-    return jax.tree.map_with_path(lambda path, _: key in path, params)
+def _find_targets(module: nnx.Module, patterns: Sequence[str], place: str) -> list[Any]:
+    nodes = {"".join(f"{k}/" for k in path): x for path, x in nnx.iter_graph(module)}
+    if taken := [name for name in nodes if find_adapted_layer(name[:-1]) is not None]:
+        raise ValueError(f"`adapt` needs the name `{taken[0][:-1]}`: rename that part")
+    fields = {name: vars(x) for name, x in nodes.items() if isinstance(x, nnx.Module)}
+    uses = Counter(id(x) for values in fields.values() for x in values.values())
+    # A loop needs equal blocks, so all get an adapter where one does. Those that are
+    # no targets stay frozen at zero.
+    kinds = {
+        name: re.sub(rf"^{BLOCKS}/\d+/", f"{BLOCKS}/", name)
+        for name, values in fields.items()
+        if isinstance(values.get("kernel"), nnx.Param) and values["kernel"].ndim > 1
+    }
+    chosen = {
+        kind
+        for name, kind in kinds.items()
+        if is_target(place + name, patterns) or not (patterns or name == "head/")
+    }
+    names = [name for name, kind in kinds.items() if kind in chosen]
+    if tied := [name for name in names if uses[id(nodes[name].kernel)] > 1]:
+        raise ValueError(
+            f"`{tied[0]}kernel` is shared with another layer, so its adapter could not "
+            "be merged: name the other layers in `targets` of `lora`"
+        )
+    return [nodes[name] for name in names]
 
 
-def restrict_to_adapters(
-    optimizer: optax.GradientTransformation,
-) -> optax.GradientTransformation:
-    """Restricts an optimizer to the adapters. Other parameters get zero updates."""
-    transforms = {True: optimizer, False: optax.set_to_zero()}
-    return optax.partition(transforms, mask_adapters)
+def adapt_model(model: nnx.Module | ModuleFactory, train: Train) -> Any:
+    """Returns a user's module or factory with any adapters, and leaves theirs alone."""
+
+    def adapt(module: nnx.Module) -> nnx.Module:
+        # Not the seed itself, whose first key a factory has given to its first layer.
+        rngs = nnx.Rngs(jax.random.fold_in(jax.random.key(train.seed), 2**31 - 1))
+        return add_adapters(nnx.clone(module), train.adapt, rngs)
+
+    return model if train.adapt is None else select_submodule(model, adapt)
 
 
 def merge_adapters(
@@ -130,16 +208,16 @@ def merge_adapters(
         ([2.0, 2.0, 2.0], ['up.kernel'])
     """
     merged = {name: x for name, x in tensors.items() if not is_adapter_param(name)}
-    for name, kernel in merged.items():
-        adapter = f"{name.removesuffix('.kernel')}.{ADAPTER_KEY}"
-        if f"{adapter}.a" in tensors:
-            a = tensors[f"{adapter}.a"].reshape(-1, config.rank)
-            b = tensors[f"{adapter}.b"].reshape(config.rank, -1)
-            delta = config.alpha / config.rank * (a @ b).reshape(kernel.shape)
-            merged[name] = (kernel + delta).astype(kernel.dtype)
+    for name in tensors.keys() - merged.keys():
+        if name.endswith(".a"):
+            kernel = name.removesuffix(f"{ADAPTER_KEY}.a") + "kernel"
+            a, b = tensors[name], tensors[f"{name[:-1]}b"]
+            merged[kernel] = _add_update(
+                merged[kernel], config.alpha / config.rank, a, b
+            )
     return merged
 
 
 def is_adapter_param(name: str) -> bool:
     """Whether a dotted path such as `up.adapter.a` refers to an adapter factor."""
-    return ADAPTER_KEY in name.split(".")
+    return find_adapted_layer(name.replace(".", "/")) is not None

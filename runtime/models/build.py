@@ -58,7 +58,7 @@ def make_module_factory(
         remat: Rematerialization of transformer blocks, as in `Train.remat`.
         experts: If set, replaces feed-forward layers with mixtures of experts.
         separator: If set, an end-of-document token that attention does not cross.
-        adapt: If set, adds LoRA adapters. For dense transformers and MLPs only.
+        adapt: If set, adds LoRA adapters.
         num_categories: For `clicks`, the hashed columns at the end of an example.
 
     Raises:

@@ -140,13 +140,16 @@ def make_transformer_parts(
     """
 
     def make_embed_and_head(rngs: nnx.Rngs) -> nnx.Module:
-        return init_weights(EmbedAndHead(config, vocab_size, axes), rngs)
+        module = init_weights(EmbedAndHead(config, vocab_size, axes), rngs)
+        return add_adapters(module, train.adapt, rngs)
 
     def make_block(rngs: nnx.Rngs) -> nnx.Module:
         if experts is not None:
-            return MixtureBlock(config, experts, axes)
+            return add_adapters(
+                MixtureBlock(config, experts, axes), train.adapt, rngs, "blocks/0/"
+            )
         module = init_weights(TransformerBlock(config, axes), rngs)
-        return add_adapters(module, train.adapt, rngs)
+        return add_adapters(module, train.adapt, rngs, "blocks/0/")
 
     # These modules serve as templates. The weights are passed in with each call.
     embed_and_head = with_precision(functionalize(make_embed_and_head), train.precision)

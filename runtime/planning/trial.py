@@ -136,6 +136,8 @@ def shrink_scheme(scheme: Scheme, steps: int) -> Scheme:
         checkpoint=None,
         keep=None,
         stop=None,
+        groups=(),  # They may name layers that the copy lacks.
+        adapt=scheme.train.adapt and replace(scheme.train.adapt, targets=()),
     )
     copy = Scheme(scheme.name, model, data, train, mesh, replicas=replicas)
     raise_findings(f for f in iter_findings(copy) if f.severity == "error")

@@ -183,7 +183,7 @@ class ReferenceEngine:
         # 4. Update each member locally.
         for axis, rule in inner_first:
             grads = rule.correct_gradients(axis, state, grads)
-        updated = updates.apply_gradients(train, optimizer, self.axes, state, grads)
+        updated = updates.apply_gradients(train, self.task, self.axes, state, grads)
         state = self._restore_rows(state, updated, batch)
         for axis, rule in inner_first:
             state = rule.correct_parameters(axis, state)

@@ -13,6 +13,7 @@ import jax
 import numpy as np
 import optax
 
+from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Train
 from diamond.runtime.reference import jax_ops, warmup
 from diamond.runtime.reference.state import ReferenceState
@@ -22,7 +23,7 @@ from diamond.runtime.reference.vectors import Vector, flatten, unflatten
 
 def apply_gradients(
     train: Train,
-    optimizer: optax.GradientTransformation,
+    task: Task,
     axes: Sequence[ReplicaAxis],
     state: ReferenceState,
     grads: Sequence[Vector],
@@ -31,7 +32,7 @@ def apply_gradients(
 
     Args:
         train: Training settings from the scheme.
-        optimizer: Transformation whose states are in `state.optimizer`.
+        task: Has the optimizer whose states are in `state.optimizer`.
         axes: Replica axes, consulted because 1-bit Adam freezes the second moment.
         state: Engine state before the update.
         grads: One `[num_params]` gradient per member.
@@ -41,12 +42,13 @@ def apply_gradients(
     """
     template = state.params[0]
     # Mask before clipping, so that frozen parameters do not add to the norm.
-    if train.adapt is not None:
-        grads = [flatten(_mask_non_adapters(unflatten(g, template))) for g in grads]
+    if mask_trained := task.optimizer_traits.mask_trained:
+        mask = flatten(jax.tree.map(np.full_like, template, mask_trained(template)))
+        grads = [mask * grad for grad in grads]
     if train.clip is not None:
         grads = [_clip_by_norm(grad, train.clip) for grad in grads]
     grad_trees = [unflatten(grad, template) for grad in grads]
-    update = jax_ops.jit_optimizer_step(optimizer)
+    update = jax_ops.jit_optimizer_step(task.optimizer)
     results = map(update, grad_trees, state.optimizer, state.params)
     params, opt_states = zip(*results, strict=True)
     if any(axis.agreement_at(state.step).freezes_variance(state.step) for axis in axes):
@@ -86,18 +88,6 @@ def set_schedule_step(opt_states: Any, step: int) -> Any:
         return type(node)(np.full_like(node.count, step)) if is_schedule(node) else node
 
     return jax.tree.map(set_count, opt_states, is_leaf=is_schedule)
-
-
-def _mask_non_adapters(grads: Any) -> Any:
-    """Zeroes every gradient that is not nested under an "adapter" key.
-
-    Example:
-        >>> _mask_non_adapters({"kernel": 3.0, "adapter": {"a": 2.0}})
-        {'kernel': 0.0, 'adapter': {'a': 2.0}}
-    """
-    if not isinstance(grads, dict):
-        return 0 * grads
-    return {k: v if k == "adapter" else _mask_non_adapters(v) for k, v in grads.items()}
 
 
 def _clip_by_norm(grad: Vector, max_norm: float) -> Vector:

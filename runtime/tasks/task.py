@@ -30,6 +30,7 @@ from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.models import ModuleFactory, functionalize
+from diamond.runtime.models.adapters import adapt_model
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.built_in import find_experts, make_built_in_task
@@ -90,13 +91,8 @@ def make_task(
             "feed-forward layers and adds an auxiliary loss; support for this is not "
             "built yet: declare both in the scheme"
         )
-    # These settings would have to rewrite a user-defined model's layers.
-    if model is not None and scheme.train.adapt is not None:
-        raise ValueError(
-            "`adapt` only applies to built-in models; support for others is not built "
-            "yet: in a user-defined model, add `nnx.LoRA` layers and freeze the other "
-            "parameters with `optax.partition`"
-        )
+    if model is not None:
+        model = adapt_model(model, scheme.train)
     if model is not None and scheme.train.remat != "none":
         raise ValueError(
             f"`remat = {scheme.train.remat}` only applies to built-in models; support "

@@ -1,7 +1,8 @@
 """Makes the optimizer of a task, from the scheme's or from one given in Python."""
 
-from typing import Any
+import functools
 
+import jax
 import optax
 
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
@@ -10,6 +11,7 @@ from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
 )
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.step.task import Numbers, OptimizerTraits, Task, trace_init
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
 from diamond.dsl.vocabulary.roles import (
@@ -18,9 +20,9 @@ from diamond.dsl.vocabulary.roles import (
     has_population,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.training import Train
+from diamond.dsl.vocabulary.training import Call, Group, Train
 from diamond.runtime.models import FunctionalModule
-from diamond.runtime.models.adapters import mask_adapters, restrict_to_adapters
+from diamond.runtime.tasks.groups import Optimizer, ParamGroups
 from diamond.runtime.tasks.muon.matrices import describe_muon
 from diamond.runtime.tasks.optimizers import (
     build_optimizer_for,
@@ -39,43 +41,61 @@ def make_optimizer(
 ) -> tuple[optax.GradientTransformation, OptimizerTraits]:
     """Returns a task's `optimizer` and `optimizer_traits`."""
     params = trace_init(model.init)
-    if override is not None:
-        opaque = restrict_to_adapters(override) if train.adapt else override
-        # A user's optimizer is written for separate blocks, not for stacked ones.
-        optimizer = vmap_over_blocks(opaque, num_stacked) if num_stacked else opaque
-        check_user_optimizer(optimizer, params)
-        return optimizer, OptimizerTraits(opaque)
-    call = train.optimizer
-    if is_own_optimizer(call.name):
-        check_mask(call, unstack_blocks(params) if num_stacked else params)
+    groups = ParamGroups(train, model, num_stacked)
+    has_groups = bool(train.groups or train.adapt)
+    calls = [group.optimizer for group in train.groups if group.optimizer]
+    calls += [train.optimizer] if override is None else []
+    joins_shards = any(call.name in JOINS_SHARDS for call in calls)
+    is_opaque = override is not None or any(is_own_optimizer(x.name) for x in calls)
+    if is_opaque and joins_shards:
+        raise ValueError(
+            f"`muon` cannot train beside an optimizer from Python{NOT_BUILT}: name "
+            "built-in optimizers for all groups and in `train`"
+        )
+    # A user's optimizer is written for separate blocks, not for stacked ones.
+    is_by_blocks = num_stacked and (is_opaque or train.adapt) and not joins_shards
 
-        def wrap(numbers: Numbers) -> tuple[Any, OptimizerTraits]:
-            own = build_optimizer_for(call, train.steps, model.dims, None, numbers)
-            if own is None:
+    def join(layout: ParamLayout | None, numbers: Numbers | None) -> Optimizer:
+        def build_call(call: Call, numbers: Numbers | None = None) -> Optimizer:
+            built = build_optimizer_for(call, train.steps, model.dims, layout, numbers)
+            if built is None:
                 raise ValueError(f"`{call.name}` must return an optax transformation")
-            return make_optimizer(train, model, own, num_stacked)
+            return built
 
-        optimizer, traits = wrap({})
-        return optimizer, traits._replace(rebuild=lambda _, numbers: wrap(numbers)[0])
-    joins_shards = call.name in JOINS_SHARDS
+        rest = build_call(train.optimizer, numbers) if override is None else override
+        return groups.partition(rest, build_call)
 
     def build(
         layout: ParamLayout | None = None, numbers: Numbers | None = None
-    ) -> optax.GradientTransformation:
-        named = build_optimizer_for(call, train.steps, model.dims, layout, numbers)
-        if train.adapt is None:
-            return named
-        named = restrict_to_adapters(named)
-        is_by_blocks = num_stacked and not joins_shards
-        return vmap_over_blocks(named, num_stacked) if is_by_blocks else named
+    ) -> Optimizer:
+        joined = join(layout, numbers)
+        joined = vmap_over_blocks(joined, num_stacked) if is_by_blocks else joined
+        return groups.apply_rates(joined, layout) if has_groups else joined
 
-    if train.adapt is None:
-        check_mask(call, params)
-    return build(), OptimizerTraits(
-        for_shards=build if joins_shards else None,
-        rebuild=build,
-        mask_trained=mask_adapters if train.adapt else None,
-        describe=lambda: describe_muon(model.dims, params) if joins_shards else "",
+    def describe() -> str:
+        def has_muon(group: Group) -> bool:
+            return (
+                not group.frozen and (group.optimizer or train.optimizer).name == "muon"
+            )
+
+        own = jax.tree.map(
+            lambda x, m: x if m else (), params, groups.map(has_muon, params)
+        )
+        muon = describe_muon(model.dims, own) if joins_shards else ""
+        return f"{groups.describe()}\n\n{muon}".strip()
+
+    optimizer = build()
+    for call in calls if is_opaque or train.adapt is None else ():
+        check_mask(call, unstack_blocks(params) if is_by_blocks else params)
+    if is_opaque:
+        check_user_optimizer(optimizer, params)
+    mask_trained = functools.partial(groups.map, lambda group: not group.frozen)
+    return optimizer, OptimizerTraits(
+        opaque=join(None, None) if is_opaque else None,
+        for_shards=build if joins_shards or (num_stacked and train.groups) else None,
+        rebuild=build if override is None else None,
+        mask_trained=mask_trained if has_groups else None,
+        describe=describe,
     )
 
 

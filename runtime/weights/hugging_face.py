@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.dsl.vocabulary.groups import ADAPTER_KEY
 from diamond.dsl.vocabulary.hugging_face import (
     CONFIG,
     SINGLE_FILE,
@@ -29,7 +30,6 @@ from diamond.dsl.vocabulary.hugging_face import (
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import format_1
-from diamond.runtime.models.adapters import ADAPTER_KEY
 from diamond.runtime.storage.files import open_atomic
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.weights.hugging_face_params import ParamMapping, map_params
@@ -272,7 +272,7 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path) -> None:
         # Fused projections, such as q, k and v, share A and each take a slice of B.
         for name, b_slice in zip(mapping.hf_names, mapping.unstack(b), strict=True):
             module = name.removesuffix(".weight")
-            modules.add(module.split(".")[-1])
+            modules.add(module if adapter.targets else module.split(".")[-1])
             prefix = f"base_model.model.{module}"
             hf_tensors[f"{prefix}.lora_A.weight"] = a.T
             hf_tensors[f"{prefix}.lora_B.weight"] = b_slice.reshape(len(b), -1).T

@@ -23,6 +23,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
+from diamond.dsl.vocabulary.groups import find_adapted_layer
 from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS, Tensor
 from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
@@ -57,6 +58,8 @@ def find_rule_index(scheme: Scheme, path: str) -> int | None:
         ... ]
         [0, 1]
     """
+    if scheme.train.adapt and find_adapted_layer(path) is not None:
+        return None  # Rules are written for the model without adapters.
     for index, rule in enumerate(scheme.shards):
         if fnmatchcase(path, rule.pattern):
             return index

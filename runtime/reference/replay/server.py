@@ -188,7 +188,7 @@ class ServerReplay:
         state = old._replace(optimizer=set_schedule_step(old.optimizer, step))
         grads = [average([push.grad for push in pushes])] * engine.num_members
         state = apply_gradients(
-            engine.scheme.train, engine.task.optimizer, engine.axes, state, grads
+            engine.scheme.train, engine.task, engine.axes, state, grads
         )
         # Scale the update rather than the gradient, which Adam would normalize.
         pairs = zip(old.flat_params, state.flat_params, strict=True)

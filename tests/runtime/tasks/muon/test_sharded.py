@@ -22,7 +22,6 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.models.adapters import restrict_to_adapters
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.muon.matrices import make_matrix_finder
 from diamond.runtime.tasks.task import make_task
@@ -81,7 +80,13 @@ def make_reference(scheme, **parts):
     dims = make_task(dataclasses.replace(scheme, parallelism=()), **parts).dims
     matrices = make_matrix_finder(dims if "model" in parts else task.dims)
     theirs = optax.contrib.muon(**ARGUMENTS, muon_weight_dimension_numbers=matrices)
-    optimizer = restrict_to_adapters(theirs) if scheme.train.adapt else theirs
+    optimizer = theirs
+    if scheme.train.adapt:
+        key = jax.tree_util.DictKey("adapter")
+        optimizer = optax.partition(
+            {True: theirs, False: optax.set_to_zero()},
+            lambda params: jax.tree.map_with_path(lambda path, _: key in path, params),
+        )
     return ReferenceEngine(scheme, task._replace(optimizer=optimizer))
 
 

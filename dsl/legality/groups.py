@@ -1,0 +1,85 @@
+"""Legality rules for `train.groups`."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+
+from diamond.dsl.legality.finding import Finding, SchemePath, format_names
+from diamond.dsl.legality.timeline import iter_phases
+from diamond.dsl.vocabulary.compression import OneBit
+from diamond.dsl.vocabulary.groups import find_adapted_layer, find_group, is_target
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Group, Train
+
+GROUPS = ("train", "groups")
+
+
+def check_groups(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects groups that are empty, or whose settings could have no effect."""
+    for index, group in enumerate(scheme.train.groups):
+        place = (*GROUPS, str(index))
+        if not group.paths:
+            advice = 'write patterns, such as `["head/*"]`'
+            yield Finding("D156", "the group has no `paths`", place, help=advice)
+        elif group.frozen and group != Group(group.paths, frozen=True):
+            message = "a frozen group takes no `optimizer`, `rate` or `anew`"
+            yield Finding("D156", message, place, help="remove it, or `frozen`")
+        elif group.frozen or group.optimizer:
+            for codec, _ in iter_phases(scheme, OneBit):
+                yield Finding(
+                    "D156",
+                    f"`onebit` over `{codec.axis}` needs one Adam for all parameters",
+                    place,
+                    help="give the group only a `rate`, or use `sign` for compression",
+                    labels=(codec.label,),
+                    is_unbuilt=True,
+                )
+
+
+def check_group_optimizers(
+    rule: Callable[[Scheme], Iterator[Finding]], scheme: Scheme
+) -> Iterator[Finding]:
+    """Applies a rule about `train.optimizer` to the optimizer of each group."""
+
+    def move(path: SchemePath, index: int) -> SchemePath:
+        is_moved = path[:2] == ("train", "optimizer")
+        return (*GROUPS, str(index), *path[1:]) if is_moved else path
+
+    for index, group in enumerate(scheme.train.groups):
+        if group.optimizer is None:
+            continue
+        train = replace(scheme.train, optimizer=group.optimizer)
+        for finding in rule(replace(scheme, train=train)):
+            labels = tuple((move(path, index), text) for path, text in finding.labels)
+            moved = replace(finding, path=move(finding.path, index), labels=labels)
+            if moved != finding:
+                yield moved
+
+
+def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:
+    """Checks the patterns against the paths of a built model's parameters."""
+    if train.adapt is not None:
+        layers = [x for x in map(find_adapted_layer, paths) if x is not None]
+        names = [x.removesuffix("/kernel") for x in paths if x.endswith("/kernel")]
+        for position, pattern in enumerate(train.adapt.targets or ["*"]):
+            if not any(is_target(layer, [pattern]) for layer in layers):
+                message = f'`targets` of `lora`: "{pattern}" matches no linear layer'
+                shown = format_names(names, similar_to=pattern) if names else "none"
+                where = ("train", "adapt", "targets", str(position))
+                advice = f"layers with a `kernel`: {shown}"
+                yield Finding("D088", message, where, help=advice)
+    for index, group in enumerate(train.groups):
+        for position, pattern in enumerate(group.paths):
+            place = (*GROUPS, str(index), "paths", str(position))
+            matches = [path for path in paths if fnmatchcase(path, pattern)]
+            if not matches:
+                message = f'`group`: "{pattern}" matches no parameter of the model'
+                advice = f"names are {format_names(paths, similar_to=pattern)}"
+                yield Finding("D088", message, place, help=advice)
+            elif all(find_group(train, path) is not group for path in matches):
+                message = f'earlier groups take all that "{pattern}" matches'
+                advice = "the first match counts, so put the narrower group first"
+                yield Finding("D156", message, place, help=advice)
+    if train.groups and all(find_group(train, path).frozen for path in paths):
+        advice = "leave some out of the frozen groups"
+        yield Finding("D156", "all parameters are frozen", GROUPS, help=advice)

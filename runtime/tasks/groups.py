@@ -1,0 +1,133 @@
+"""Joins the optimizers of a scheme's groups of parameters into one.
+
+Patterns always see separate blocks, such as `blocks/3/mlp/up/kernel`. A pipeline keeps
+that parameter in a row of `blocks/mlp/up/kernel`, and rows can differ only in `rate`.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax.nnx.traversals import flatten_mapping
+
+from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.parallelism.whole_matrices import ParamLayout
+from diamond.compiler.step.task import Params, trace_init
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
+from diamond.dsl.legality.finding import Finding, format_names, raise_findings
+from diamond.dsl.legality.groups import GROUPS, check_group_paths
+from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.groups import find_group
+from diamond.dsl.vocabulary.training import Call, Group, Train
+from diamond.runtime.models import FunctionalModule
+from diamond.runtime.tasks.muon.matrices import format_path
+
+Optimizer = optax.GradientTransformation
+
+
+class ParamGroups:
+    """The group of each parameter of a model that has `num_stacked` stacked blocks.
+
+    Raises:
+        LegalityError: If the groups do not fit the model.
+    """
+
+    def __init__(self, train: Train, model: FunctionalModule, num_stacked: int) -> None:
+        params = trace_init(model.init)
+        separate = unstack_blocks(params) if num_stacked else params
+        self._train, self._shapes = (
+            train,
+            {format_path(k): x for k, x in jax.tree.leaves_with_path(separate)},
+        )
+        raise_findings(check_group_paths(train, list(self._shapes)))
+        # By path, one group for a parameter, and one for each row of a stack.
+        self._groups = {path: [find_group(train, path)] for path in self._shapes}
+        if num_stacked:
+            rows = model.export(jax.tree.map(lambda _: np.arange(num_stacked), params))
+            order = sorted(rows[BLOCKS], key=lambda i: jax.tree.leaves(rows[BLOCKS][i]))
+            for name in flatten_mapping(params[BLOCKS], sep="/"):
+                self._add_stack(name, order)
+
+    def _add_stack(self, name: str, order: list[int]) -> None:
+        groups = [self._groups[f"{BLOCKS}/{index}/{name}"][0] for index in order]
+        self._groups[f"{BLOCKS}/{name}"] = groups
+        if len(set(map(self._label, groups))) > 1:
+            finding = Finding(
+                "D156",
+                f"`pipeline` keeps `{BLOCKS}/*/{name}` in one array, so blocks cannot "
+                "differ in `frozen`, `optimizer` or `targets`",
+                GROUPS if self._train.groups else ("train", "adapt"),
+                help="give blocks their own `rate`: at 0, they stay as they are",
+                is_unbuilt=True,
+            )
+            raise_findings([finding])
+
+    def _label(self, group: Group) -> int:
+        """Returns the key in saved states: False, True, or 2 and up for other calls."""
+        if group.optimizer is None:
+            return not group.frozen
+        return 2 + [x.optimizer for x in self._train.groups].index(group.optimizer)
+
+    def map(self, read: Callable[[Group], Any], params: Params) -> Any:
+        """Returns `read(group)` for each leaf of the parameters, or of some of them."""
+        return jax.tree.map_with_path(
+            lambda keys, _: read(self._groups[format_path(keys)][0]), params
+        )
+
+    def partition(self, rest: Optimizer, build: Callable[[Call], Optimizer]) -> Any:
+        """Gives each group its optimizer, and `rest` to those that name none."""
+        parts: dict[Any, Optimizer] = {True: rest, False: optax.set_to_zero()}
+        labels = {self._label(group): group for group, *_ in self._groups.values()}
+        parts |= {key: build(x.optimizer) for key, x in labels.items() if x.optimizer}
+        if labels.keys() <= {True}:
+            return rest
+        return optax.partition(parts, lambda params: self.map(self._label, params))
+
+    def apply_rates(
+        self, optimizer: Optimizer, layout: ParamLayout | None
+    ) -> Optimizer:
+        """Multiplies the updates by the groups' rates, and keeps the state's form."""
+
+        def init(params: Params) -> Any:
+            if not isinstance(params, dict):
+                raise ValueError(
+                    "`parameter_server` updates flat shards, in which `groups` and "
+                    f"`adapt` find no parameters{NOT_BUILT}: use `allreduce` or `zero`"
+                )
+            return optimizer.init(params)
+
+        def scale(keys: tuple[Any, ...], x: jax.Array) -> jax.Array:
+            rates = [group.rate for group in self._groups[format_path(keys)]]
+            if len(set(rates)) == 1:
+                return x if rates[0] == 1 else x * rates[0]
+            rows = jnp.asarray(rates, x.dtype)
+            rows = layout.select_rows(format_path(keys), rows) if layout else rows
+            return x * jnp.expand_dims(rows, range(1, x.ndim))
+
+        def update(gradients: Params, state: Any, params: Params = None) -> Any:
+            updates, state = optimizer.update(gradients, state, params)
+            return jax.tree.map_with_path(scale, updates), state
+
+        return Optimizer(init, update)
+
+    def describe(self) -> str:
+        """Returns the section of `explain` that says what each group has."""
+        lines = ["groups of parameters"]
+        others = {
+            Group(()): "others, trained",
+            Group((), frozen=True): "others, frozen",
+        }
+        for group in (*self._train.groups, *others):
+            if paths := [path for path in self._shapes if group in self._groups[path]]:
+                size = sum(self._shapes[path].size for path in paths)
+                # One block stands for the others.
+                names = {re.sub(r"/\d+/", "/", path): path for path in paths}.values()
+                shown = format_names(list(dict.fromkeys([*names, *paths])))
+                lines.append(f"  {others.get(group) or format_term(group)}")
+                lines.append(f"    {size:,} values in {shown}")
+        return "\n".join(lines) if self._train.groups else ""
