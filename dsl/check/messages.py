@@ -18,7 +18,6 @@ from diamond.dsl.check.suggestions import (
 )
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
-from diamond.dsl.legality.finding import USE_ARRAYS_ADVICE
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.vocabulary.arguments import Field
@@ -95,16 +94,7 @@ def report_unknown_argument(
     code = "D022" if owner.is_block else "D021"
     message = f"`{owner.name}` has no {owner.noun} `{shorten(name.text)}`"
     expected = join_words(valid_names) if valid_names else f"no {owner.noun}s"
-    if is_unbuilt := name.text == "partition" and owner.name in ("text", "images"):
-        help_text = USE_ARRAYS_ADVICE
-    ctx.report(
-        code,
-        message,
-        name.span,
-        expected=expected,
-        help=help_text,
-        is_unbuilt=is_unbuilt,
-    )
+    ctx.report(code, message, name.span, expected=expected, help=help_text)
 
 
 def report_missing(field: Field, owner: Owner, ctx: Context) -> Invalid:

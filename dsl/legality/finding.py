@@ -23,7 +23,6 @@ SchemePath: TypeAlias = tuple[str, ...]
 # A secondary location of a finding, with the caption to show there.
 PathLabel: TypeAlias = tuple[SchemePath, str]
 USE_ZERO_ADVICE = "use `zero`, which shards the parameters of any model"
-USE_ARRAYS_ADVICE = "store tokens or pixels for `data arrays`, which has `partition`"
 RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
 # The clauses of a `replicas` block.
 CLAUSES = ("centralization", "consistency", "compression")

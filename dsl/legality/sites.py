@@ -6,14 +6,16 @@ and a drift *correction* (SCAFFOLD or FedProx) can compensate for non-IID data.
 """
 
 from collections.abc import Iterator
+from dataclasses import asdict
 
-from diamond.dsl.legality.finding import USE_ARRAYS_ADVICE, Finding
+from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.consistency import Local, Proximal, Scaffold
-from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.partition import ByColumn, Files
+from diamond.dsl.vocabulary.data import Images, Table, Text
+from diamond.dsl.vocabulary.partition import ByColumn, Dirichlet, Files, Labels
+from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.roles import (
     SITE,
     find_site_axis,
@@ -51,7 +53,10 @@ def check_partition_column(scheme: Scheme) -> Iterator[Finding]:
     """
     data = scheme.data
     partition = get_partition(scheme)
-    if not isinstance(partition, ByColumn):
+    if isinstance(data, Text) and isinstance(partition, Labels | Dirichlet):
+        message = "`text` has no classes to partition by"
+        yield Finding("D154", message, ("data", "partition"), "`even` or `files`")
+    if not isinstance(partition, ByColumn) or isinstance(data, PluginData):
         return
     if not isinstance(data, Table):
         yield Finding(
@@ -79,12 +84,10 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
         return
     # Data sources name their path arguments differently, so search all strings.
     strings = {
-        name: value for name, value in vars(data).items() if isinstance(value, str)
+        name: value for name, value in asdict(data).items() if isinstance(value, str)
     }
     per_site_arguments = [name for name, value in strings.items() if SITE in value]
     if not isinstance(get_partition(scheme), Files):
-        can_split = hasattr(data, "partition")
-        advice = "add it to `data`" if can_split else USE_ARRAYS_ADVICE
         for name in per_site_arguments:
             yield Finding(
                 "D148",
@@ -92,22 +95,24 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
                 "data is not partitioned by file",
                 ("data", name),
                 expected="`partition = files`",
-                help=f"{advice}, or remove the placeholder",
-                is_unbuilt=not can_split,
+                help="add it to `data`, or remove the placeholder",
             )
-    elif not per_site_arguments:
+    elif not per_site_arguments or (
+        isinstance(data, Text | Images) and "files" not in per_site_arguments
+    ):
         advice = "use `data table` or `data arrays`, which read from files"
-        example = (
-            f'files = "site{SITE}/*.parquet"'
-            if isinstance(data, Table)
-            else f'file = "site{SITE}/records.npz"'
-        )
+        endings = {Table: "/*.parquet", Text: "/*.txt", Images: ""}
+        example = f'{next(iter(strings), "file")} = "site{SITE}/records.npz"'
+        if type(data) in endings:
+            example = f'files = "site{SITE}{endings[type(data)]}"'
+        if isinstance(data, PluginData):
+            advice = "give the plugin's function a `str` parameter for its files"
         yield Finding(
             "D148",
             "`partition = files` needs a separate file name for each site",
             ("data", "partition"),
             expected=f"`{SITE}` in a name, such as `{example}`",
-            help=None if strings else advice,
+            help=None if strings or isinstance(data, Text) else advice,
         )
 
 

@@ -14,7 +14,7 @@ from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.partition import Partition
-from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.plugins import PluginData, _partition_arg
 
 
 def _held_out_arg(default: float, alternative: str | None = None) -> Any:
@@ -33,16 +33,6 @@ def _column_arg(contents: str) -> Any:
 def _detected_arg(doc: str, **spec: Any) -> Any:
     """Declares an optional argument that overrides what a table's files suggest."""
     return arg(f"{doc}; detected by default", default=None, **spec)
-
-
-def _partition_arg() -> Any:
-    """Declares `partition`, for data that can be split across sites."""
-    return arg(
-        "split of the examples across sites; by default, all sites sample from all "
-        "data",
-        default=None,
-        family="partition",
-    )
 
 
 @record
@@ -79,6 +69,7 @@ class Text(Term):
         "let a `separator` inside a file end a document; otherwise, none then does",
         default=False,
     )
+    partition: Partition | None = _partition_arg()
 
 
 @record
@@ -202,6 +193,7 @@ class Images(Term):
         "training-time augmentations", default=(), family="augmentation"
     )
     held_out: float | str = _held_out_arg(0.1, alternative="a directory")
+    partition: Partition | None = _partition_arg()
 
 
 Data = Digits | Text | Arrays | Table | Images | PluginData

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Literal
 
 from diamond.dsl.vocabulary.arguments import Term, arg, list_fields
 from diamond.dsl.vocabulary.optax import signatures
+from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.type_hints import SCALAR_TYPES, find_item_type, list_classes
 
 _VARIADIC_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -75,7 +76,20 @@ class PluginData(PluginTerm):
 
     def open(self) -> Any:
         """Calls the user's function and returns its dataset."""
-        return self.function(**self.arguments())
+        known = inspect.signature(self.function).parameters
+        return self.function(
+            **{n: x for n, x in self.arguments().items() if n in known}
+        )
+
+
+def _partition_arg() -> Any:
+    """Declares `partition`, for data that can be split across sites."""
+    return arg(
+        "split of the examples across sites; by default, all sites sample from all "
+        "data",
+        default=None,
+        family="partition",
+    )
 
 
 class _PluginOptimizer(PluginTerm):
@@ -148,6 +162,8 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
         elif _is_configurable(hint):
             field = arg(description, default=parameter.default, **constraints)
             optional_fields.append((name, hint, field))
+    if base is PluginData and "partition" not in inspect.signature(callee).parameters:
+        optional_fields.append(("partition", Partition | None, _partition_arg()))
     class_name = function.__name__[:1].upper() + function.__name__[1:]
     return dataclasses.make_dataclass(
         class_name,

@@ -131,7 +131,8 @@ def find_rate_schedule(scheme: Scheme) -> Call | None:
 
 def get_partition(scheme: Scheme) -> Partition | None:
     """Returns the partition of the data, or None if it has or supports none."""
-    return getattr(scheme.data, "partition", None)
+    partition = getattr(scheme.data, "partition", None)  # A plugin may use the name.
+    return partition if isinstance(partition, Partition) else None
 
 
 def has_private_files(scheme: Scheme) -> bool:

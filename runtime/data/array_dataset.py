@@ -47,6 +47,7 @@ class ArrayDataset(OldDatasetNames):
         fingerprint: Digests that identify the data in checkpoints.
         dtypes: Types to cast arrays to as they are read. The default is int32 or
             float32.
+        separator: For windows of text, as in `TextDataset`.
 
     Raises:
         DataError: If `batch_size` exceeds the size of the training set.
@@ -60,6 +61,7 @@ class ArrayDataset(OldDatasetNames):
     num_classes: int | None
     fingerprint: Fingerprint
     dtypes: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    separator: int | None = dataclasses.field(default=None, kw_only=True)
     # One cache per dataset, so that datasets do not evict each other's permutations.
     # Two entries suffice, because a batch spans at most two epochs.
     _permute: PermutationFn = dataclasses.field(

@@ -7,6 +7,7 @@ checkpoints record so that a run is never resumed on different data.
 """
 
 import hashlib
+import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
@@ -67,6 +68,11 @@ def format_classes(names: Sequence[object]) -> str:
         'class 0 is `cat`, 1 is `dog`'
     """
     return "class " + format_numbering(names, "is", MAX_LISTED_CLASSES)
+
+
+def fold_name(name: str) -> str:
+    """Returns the same text for names that a person would take for one."""
+    return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
 def check_batch_size(batch_size: int, num_examples: int, note: str = "") -> None:

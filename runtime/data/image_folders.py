@@ -2,7 +2,6 @@
 
 import glob
 import re
-import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,7 +9,7 @@ from PIL import Image
 
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.data import format_1
-from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.dataset import LogFn, fold_name, no_log
 from diamond.runtime.data.paths import find_files, is_hidden
 from diamond.runtime.failures import DataError
 
@@ -60,8 +59,7 @@ def list_images(root: Path, name: str, log: LogFn) -> tuple[list[Path], list[str
         )
     spellings: dict[str, str] = {}
     for each in names:
-        key = unicodedata.normalize("NFKC", each).strip().casefold()
-        if (first := spellings.setdefault(key, each)) != each:
+        if (first := spellings.setdefault(fold_name(each), each)) != each:
             log(
                 f"the classes `{first}` and `{each}` look alike: if they are one "
                 "class, merge their directories"

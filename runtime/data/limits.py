@@ -23,13 +23,12 @@ from diamond.dsl.legality.timeline import iter_segments
 from diamond.dsl.vocabulary.data import (
     Arrays,
     Data,
-    Digits,
     Images,
-    Table,
     Text,
     get_path_arguments,
 )
 from diamond.dsl.vocabulary.losses import CrossEntropy
+from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
@@ -237,8 +236,8 @@ class DataLimits:
         if (classes := read_classes(data)) is None:
             return
         labels = np.unique(classes)
-        has_names = "classes" in data.fingerprint.preprocessing
-        if not (has_names or shares_class_counts(self.scheme)):
+        names = data.fingerprint.preprocessing.get("classes")
+        if not (names or shares_class_counts(self.scheme)):
             # The number of classes gives away the highest.
             labels = labels[-1:] if data.num_classes else labels[:0]
         tally = RowTally(self.min_rows, _make_row_reader(data))
@@ -247,21 +246,24 @@ class DataLimits:
             tally.add(label, data.train_rows[train_classes == label])
         for label in tally.list_small():
             advice = "merge rare classes, or leave their examples out"
-            raise self.refuse_rows(f"class {label} is trained on", advice)
+            name = f"`{names[label]}`" if names else label
+            raise self.refuse_rows(f"class {name} is trained on", advice)
 
     def check_weights(self, data: Dataset) -> None:
         """Refuses weights of rows or classes that leave the loss to a few rows."""
         loss = self.scheme.train.loss
-        has_weights = EXAMPLE_WEIGHT in data.example_shapes() or (
+        shapes, is_own = data.example_shapes(), isinstance(loss, PluginLoss)
+        if isinstance(self.scheme.data, Text | PluginData) and (
+            is_own or not isinstance(data, ArrayDataset) or "y" not in shapes
+        ):
+            return
+        if EXAMPLE_WEIGHT not in shapes and not (
             isinstance(loss, CrossEntropy)
             and (isinstance(loss.weights, tuple) or loss.ignore is not None)
-        )
-        if not has_weights or not isinstance(
-            self.scheme.data, Digits | Arrays | Table | Images
         ):
             return
         if isinstance(data, ArrayDataset):
-            arrays = {key: x for key, x in data.arrays.items() if key != "x"}
+            arrays = {k: data.arrays[k] for k in {"y", EXAMPLE_WEIGHT} & {*data.arrays}}
             train = {key: x[data.train_rows] for key, x in arrays.items()}
         else:
             batches = map(data.batch_at, range(NUM_SAMPLED_BATCHES))

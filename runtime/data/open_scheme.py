@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table
+from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Table
 from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
 from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
-from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.plugins import PluginData, PluginSums
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import (
@@ -31,6 +31,7 @@ from diamond.dsl.vocabulary.roles import (
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import Logistic
 from diamond.dsl.vocabulary.tables import term_name
+from diamond.runtime.data import site_encodings
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     NO_TARGET,
@@ -42,7 +43,7 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.limits import DataLimits, make_limits
 from diamond.runtime.data.open import explain_missing_library, open_data
-from diamond.runtime.data.partition import partition_dataset
+from diamond.runtime.data.partition import partition_dataset, split_batch, to_rows
 from diamond.runtime.data.site_summaries import (
     coalesce,
     combine_local_sites,
@@ -50,6 +51,7 @@ from diamond.runtime.data.site_summaries import (
 )
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.table.scans import check_scan
+from diamond.runtime.data.user_datasets import restore_tree
 from diamond.runtime.failures import DataError
 
 if TYPE_CHECKING:
@@ -112,12 +114,10 @@ def open_scheme_data(
         return join_tables(config, root, seed, loss, parties, log)
     partition = get_partition(scheme)
     if isinstance(partition, Files):
-        datasets = _open_sites(scheme, local_sites, root, log, gather_results, limits)
-        return combine_local_sites(
-            datasets, num_sites, scheme, hides_file_names=limits is not None
-        )
+        return _open_sites(scheme, local_sites, root, log, gather_results, limits)
     # Except with `files`, every process opens the full dataset and splits it.
     data: Dataset
+    source = None
     if isinstance(config, Table):
         table = _scan_table(scheme, config, root, log, limits)
         if partition is None:
@@ -125,10 +125,9 @@ def open_scheme_data(
         else:
             data = _partition_table(table, partition, num_sites, seed, log)
     else:
-        data = _open_other(scheme, config, root, log, limits)
+        source, data = _open_other(scheme, config, root, log, limits)
         if partition is not None:
-            assert isinstance(data, ArrayDataset)
-            data = partition_dataset(data, partition, num_sites)
+            data = partition_dataset(to_rows(data), partition, num_sites)
     if limits and isinstance(data, SiteDataset):
         read_row = table.make_row_reader() if isinstance(config, Table) else None
         for site in local_sites:
@@ -137,7 +136,7 @@ def open_scheme_data(
                 limits.check_weights(data.datasets[site])
     elif limits:
         limits.check_weights(data)
-    return data
+    return restore_tree(source, data) if isinstance(data, SiteDataset) else data
 
 
 def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
@@ -171,21 +170,24 @@ def _scan_table(
 
 def _open_other(
     scheme: Scheme, config: Data, root: Path, log: LogFn, limits: DataLimits | None
-) -> Dataset:
-    """Opens data other than a table, and checks that it may be used."""
+) -> tuple[Dataset, Dataset]:
+    """Returns data other than a table as opened, and as checked for a run's use."""
     if limits:
         limits.check_sources(config)
     train = scheme.train
-    data = open_data(config, root, train.seed, scheme.model, train.loss, log)
-    if limits and isinstance(config, Digits | Arrays | Images):
+    source = open_data(config, root, train.seed, scheme.model, train.loss, log)
+    if isinstance(getattr(source, "flat", None), SiteDataset):
+        raise DataError("move `partition` from the plugin to the scheme's `data` block")
+    data = to_rows(source) if get_partition(scheme) else source
+    if limits and isinstance(data, ArrayDataset):
         limits.check_examples(data)
         limits.check_classes(data)
-    return data
+    return source, data
 
 
 def open_present_sites(
     scheme: Scheme, root: Path, log: LogFn = no_log, policies: Sequence[Policy] = ()
-) -> SiteDataset | None:
+) -> Dataset | None:
     """Opens data for `diamondc explain` on a machine that lacks some sites' files.
 
     Returns:
@@ -209,9 +211,7 @@ def open_present_sites(
                     f"depends on the columns of party {party}: add a table with these "
                     "columns, your keys and dummy values"
                 )
-    if not isinstance(config, Arrays | Table) or not isinstance(
-        config.partition, Files
-    ):
+    if config is None or not isinstance(get_partition(scheme), Files):
         return None
     sites = range(count_sites(scheme))
     present = [site for site in sites if _has_files(config, site, root)]
@@ -219,11 +219,7 @@ def open_present_sites(
     if not present or not absent:
         return None
     limits = make_limits(scheme, root, policies)
-    datasets = _open_sites(scheme, present, root, log, gather_locally, limits)
-    substitute = datasets[present[0]]
-    datasets = {site: datasets.get(site, substitute) for site in sites}
-    data = combine_local_sites(datasets, len(sites), scheme)
-    return dataclasses.replace(data, absent_sites=absent)
+    return _open_sites(scheme, present, root, log, gather_locally, limits, absent)
 
 
 def _has_files(config: Data, site: int, root: Path) -> bool:
@@ -234,7 +230,7 @@ def _has_files(config: Data, site: int, root: Path) -> bool:
 def _is_absent(root: Path, pattern: str) -> bool:
     try:
         return not any(root.glob(pattern))
-    except (ValueError, OSError):
+    except (ValueError, OSError, NotImplementedError):
         return False  # opening the files reports the invalid pattern
 
 
@@ -245,56 +241,57 @@ def _open_sites(
     log: LogFn,
     gather_results: GatherResults,
     limits: DataLimits | None,
-) -> dict[int, Dataset]:
-    """Opens the files of the given sites, each with its slice of the batch."""
-    num_sites = count_sites(scheme)
-    configs = {site: _make_site_config(scheme.data, site, num_sites) for site in sites}
-    datasets = {}
-    if isinstance(scheme.data, Table):
-        datasets = _open_tables(scheme, configs, root, log, gather_results, limits)
-    for site, config in configs.items():
-        with _name_site_in_errors(site, scheme):
-            if site not in datasets:
-                datasets[site] = _open_other(scheme, config, root, log, limits)
-            if limits:
-                limits.check_weights(datasets[site])
-    return datasets
-
-
-def _open_tables(
-    scheme: Scheme,
-    configs: dict[int, Table],
-    root: Path,
-    log: LogFn,
-    gather_results: GatherResults,
-    limits: DataLimits | None,
-) -> dict[int, Dataset]:
-    """Opens tables with merged statistics, so that all sites encode rows alike."""
-    seed, num_sites = scheme.train.seed, count_sites(scheme)
-    tables: dict[int, ScannedTable] = {}
+    absent: tuple[int, ...] = (),
+) -> Dataset:
+    """Opens the files of `sites`, so that all sites encode their examples alike."""
+    num_sites, is_table = count_sites(scheme), isinstance(scheme.data, Table)
+    opened: dict[int, Any] = {}
     own: list[Any] = [None] * num_sites
+    source = None
+
+    def log_locally(text: str) -> None:
+        if not text.startswith("class "):  # Only all sites together number them.
+            log(text)
 
     def scan_sites() -> list[Any]:
+        nonlocal source
         # Files are read inside the gather, so that a failure reaches every process.
-        for site, config in configs.items():
+        for site in sites:
+            config = _make_site_config(scheme.data, site, num_sites)
             with _name_site_in_errors(site, scheme):
-                tables[site] = _scan_table(scheme, config, root, log, limits)
-                own[site] = tables[site].disclose()
+                if is_table:
+                    opened[site] = _scan_table(scheme, config, root, log, limits)
+                    own[site] = opened[site].disclose()
+                    continue
+                source, data = _open_other(scheme, config, root, log_locally, limits)
+                rows = to_rows(data)
+                if isinstance(config, PluginData):  # Its batch is the global one.
+                    size = split_batch(rows.batch_size, num_sites)
+                    rows = dataclasses.replace(rows, batch_size=size)
+                opened[site], own[site] = rows, site_encodings.scan_encoding(rows)
         return own
 
-    by_process = gather_results(scan_sites)
-    scans = coalesce(own, by_process, check_scan)
-    first_table = next(iter(tables.values()))
+    has_scans = site_encodings.has_scans(scheme)
+    by_process = (gather_results if has_scans else gather_locally)(scan_sites)
+    check = check_scan if is_table else site_encodings.check_encoding
+    scans, first = coalesce(own, by_process, check), sites[0]
     if len(by_process) == 1:  # `explain` estimates the sites whose files are absent.
-        scans = [scan or first_table.disclose() for scan in scans]
-    stats = first_table.merge_sites(scans)
-    datasets = {}
-    for site, table in tables.items():
-        # All sites would log the same class names.
-        site_log = log if table is first_table else no_log
+        scans = [scan or scans[first] for scan in scans]
+    stats = opened[first].merge_sites(scans) if is_table else None
+    for site, data in opened.items():
         with _name_site_in_errors(site, scheme):
-            datasets[site] = table.open(seed, site_log, stats)
-    return datasets
+            site_log = log if site == first else no_log  # All have the same classes.
+            if is_table:
+                opened[site] = data.open(scheme.train.seed, site_log, stats)
+            elif has_scans:
+                opened[site] = site_encodings.adopt_encoding(
+                    data, site, scans, site_log
+                )
+            if limits:
+                limits.check_weights(opened[site])
+    opened = {s: opened.get(s, opened[first]) for s in sorted((*sites, *absent))}
+    data = combine_local_sites(opened, num_sites, scheme, hides_file_names=bool(limits))
+    return restore_tree(source, dataclasses.replace(data, absent_sites=absent))
 
 
 def _find_parties(
@@ -349,9 +346,10 @@ def _fill_site_patterns(config: Data, site: int) -> dict[str, str]:
 
 def _make_site_config(config: Any, site: int, num_sites: int) -> Any:
     """Specializes the data settings to one site's files and slice of the batch."""
-    patterns = _fill_site_patterns(config, site)
-    batch_size = config.batch // num_sites
-    return dataclasses.replace(config, **patterns, partition=None, batch=batch_size)
+    changes: dict[str, Any] = _fill_site_patterns(config, site)
+    if not isinstance(config, PluginData):
+        changes["batch"] = config.batch // num_sites
+    return dataclasses.replace(config, **changes, partition=None)
 
 
 @contextlib.contextmanager

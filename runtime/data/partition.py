@@ -39,13 +39,28 @@ from diamond.dsl.vocabulary.partition import (
 )
 from diamond.dsl.vocabulary.tables import check_implementations, term_name
 from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.sampling import Integers, draw_bits, make_permutation
 from diamond.runtime.data.sites import SiteDataset, count_examples, read_classes
+from diamond.runtime.data.text import TextDataset
+from diamond.runtime.data.user_datasets import UserDataset
 from diamond.runtime.failures import DataError
 
 Fractions = NDArray[np.float64]
 # Dirichlet fractions are resampled until every site can fill its slice of a batch.
 MAX_ATTEMPTS = 1000
+
+
+def to_rows(data: Dataset) -> ArrayDataset:
+    """Returns any data as numbered examples, which is the form that sites have."""
+    if isinstance(data, TextDataset | UserDataset) and data.to_rows:
+        return data.to_rows()
+    if isinstance(flat := getattr(data, "flat", data), ArrayDataset):
+        return flat
+    raise DataError(
+        "`partition` needs examples to count and deal, not finished batches: give "
+        "`diamond.dataset` arrays or a dataset with `__getitem__`"
+    )
 
 
 def partition_dataset(
@@ -60,7 +75,7 @@ def partition_dataset(
         data: Dataset to split. Its arrays are shared with the result, not copied.
         rule: The partitioning rule and its parameters.
         num_sites: Number of sites.
-        site_of_row: Site index of each row. Required for `column` only.
+        site_of_row: Site index of each row. By default, `column` names an array.
 
     Returns:
         A dataset in which each site supplies an equal slice of every batch.
@@ -76,20 +91,25 @@ def partition_dataset(
         >>> [len(site.by_class) for site in data.counts]
         [3, 3, 3, 3]
     """
-    site_batch_size, remainder = divmod(data.batch_size, num_sites)
-    if remainder:
-        raise DataError(
-            f"`batch = {data.batch_size}` is not divisible by {num_sites} sites"
-        )
+    site_batch_size = split_batch(data.batch_size, num_sites)
     class_of_row = read_classes(data)
+    num_rows = 1 + max(data.train_rows.max(), data.held_out_rows.max(initial=0))
     # Each group of rows is split separately, by the first candidate that works.
     candidates: Iterable[Fractions]
     match rule:
         case Even():
-            group_of_row = np.zeros(len(data.arrays["y"]), np.int64)
+            group_of_row = np.zeros(num_rows, np.int64)
             candidates = [np.full((1, num_sites), 1 / num_sites)]
         case ByColumn():
-            assert site_of_row is not None
+            if site_of_row is None:
+                column = data.arrays.get(rule.name, np.zeros((num_rows, 0)))
+                values = column[np.arange(num_rows)]
+                names, site_of_row = np.unique(values, return_inverse=True)
+                if values.ndim != 1 or len(names) != num_sites:
+                    raise DataError(
+                        f"`{rule.name}` must be an array of the data, with one of "
+                        f"{num_sites} numbers for each example: it has {len(names):,}"
+                    )
             group_of_row, candidates = site_of_row, [np.eye(num_sites)]
         case Labels() | Dirichlet() if class_of_row is not None:
             group_of_row = class_of_row
@@ -129,6 +149,13 @@ def partition_dataset(
     return SiteDataset(
         dict(enumerate(datasets)), counts, data.num_classes, data.fingerprint
     )
+
+
+def split_batch(batch_size: int, num_sites: int) -> int:
+    """Returns a site's share of a batch, or raises `DataError`."""
+    if batch_size % num_sites:
+        raise DataError(f"`batch = {batch_size}` is not divisible by {num_sites} sites")
+    return batch_size // num_sites
 
 
 def _assign_rows(

@@ -253,6 +253,8 @@ def _combine_sites(
                 f"site {site} has example shapes {shapes[site]}, but site "
                 f"{first_site} has {shapes[first_site]}"
             )
+    if len({x[0] for t in available.values() for _, x in t["shapes"].values()}) > 1:
+        raise DataError("the sites' batches differ in size: give all the same `batch`")
     known, num_classes = combine(list(available.values()))
     counts = [known.pop(0) if told else SiteCounts(0, 0, {}) for told in summaries]
     digests = merge_dicts(summary["digests"] for summary in available.values())

@@ -15,6 +15,7 @@ import numpy as np
 
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
+from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     Batch,
@@ -80,9 +81,14 @@ class SiteDataset:
         """The number of examples to train on, over all sites."""
         return sum(counts.num_train for counts in self.counts)
 
+    @property
+    def separator(self) -> int | None:
+        """The token that ends a document, on which the sites have agreed."""
+        return getattr(next(iter(self.datasets.values())), "separator", None)
+
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns `rows` of a step's global batch. They must belong to local sites."""
-        batch_size = len(self.example_shapes()["x"])
+        batch_size = len(next(iter(self.example_shapes().values())))
         rows_per_site = batch_size // len(self.counts)
         start, stop, _ = rows.indices(batch_size)
         batches = []
@@ -109,11 +115,14 @@ class SiteDataset:
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a global batch."""
         site_shapes = next(iter(self.datasets.values())).example_shapes()
-        return make_batch_shapes(site_shapes, len(site_shapes["x"]) * len(self.counts))
+        size = len(next(iter(site_shapes.values())))
+        return make_batch_shapes(site_shapes, size * len(self.counts))
 
 
 def read_classes(data: ArrayDataset) -> Integers | None:
     """Returns the class index of every row, or None unless each row has one class."""
+    if not isinstance(data.arrays.get("y"), np.ndarray | BlockRows):
+        return None
     # Indexing loads the targets if they are backed by a file.
     targets = data.arrays["y"][np.arange(len(data.arrays["y"]))]
     if is_one_hot(targets):

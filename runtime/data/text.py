@@ -19,6 +19,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import format_1
+from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.corpus import Bytes, EncodedCorpus, Tokens, read_documents
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
@@ -92,6 +93,17 @@ class TextDataset(OldDatasetNames):
         """Returns `int32[batch, context]` for both `x` and `y`."""
         shape = jax.ShapeDtypeStruct((self.batch_size, self.context), np.int32)
         return {"x": shape, "y": shape}
+
+    def to_rows(self) -> ArrayDataset:
+        """Returns disjoint windows, which sites can be dealt and a policy can count."""
+        text, count, held_out = self.train_text, self.num_examples, self.held_out()
+        arrays = {}
+        for shift, name in enumerate("xy"):
+            windows = text[shift : shift + count * self.context].reshape(count, -1)
+            arrays[name] = np.concatenate([windows, held_out[name].astype(text.dtype)])
+        train, rest = np.split(np.arange(len(arrays["x"])), [count])
+        fields = self.batch_size, self.seed, self.num_classes, self.fingerprint
+        return ArrayDataset(arrays, train, rest, *fields, separator=self.separator)
 
     def _read(self, text: Tokens, starts: Integers) -> Batch:
         # One extra token provides the target of the last position.

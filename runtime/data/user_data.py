@@ -6,6 +6,8 @@ a map-style dataset by its length and a sample, and a function by the batch of s
 
 import hashlib
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 from numbers import Real
 from typing import Any
 
@@ -15,9 +17,11 @@ import numpy as np
 from diamond.compiler.program.batches import cast_exactly, count_examples
 from diamond.compiler.program.evaluation import check_example_shapes
 from diamond.compiler.step.batch_tree import Template, flatten_batch, make_template
+from diamond.dsl.vocabulary.partition import Files, Partition
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import CONTENTS_KEY, Batch, Fingerprint, select_rows
+from diamond.runtime.data.partition import partition_dataset, to_rows
 from diamond.runtime.data.sampling import make_permutation, split_held_out
 from diamond.runtime.data.user_arrays import (
     FORMS,
@@ -36,6 +40,7 @@ from diamond.runtime.data.user_datasets import (
 from diamond.runtime.data.user_rows import (
     Rows,
     find_template,
+    index_rows,
     is_map_style,
     open_rows,
     scan_rows,
@@ -53,6 +58,8 @@ def dataset(
     seed: int = 0,
     classes: int | None = None,
     pad_to: Mapping[Any, int] | None = None,
+    partition: Partition | None = None,
+    sites: int | None = None,
 ) -> UserDataset:
     """Creates a dataset for `diamond.run` from arrays, a dataset or a function.
 
@@ -74,6 +81,8 @@ def dataset(
             is inferred from arrays if `y` is a vector of non-negative integers.
         pad_to: A length for each array whose examples vary in their first dim, such as
             `{"tokens": 64}`. A batch has a `diamond.Padded` in the place of each.
+        partition: How to deal the examples to sites, such as `diamond.Dirichlet()`.
+        sites: The number of those sites, as in the scheme's mesh.
 
     Raises:
         ValueError: If an array is not numeric, is empty, differs in length from the
@@ -93,6 +102,19 @@ def dataset(
         >>> data.batch_at(0)["ids"].mask.tolist()
         [[True, True, False]]
     """
+    if partition is not None or sites is not None:
+        is_dealt = isinstance(partition, Partition) and partition != Files()
+        if not (partition and is_dealt and isinstance(sites, int) and sites > 0):
+            raise ValueError(
+                "write both, as in `partition=diamond.Even(), sites=4`; for a site's "
+                "own files, use `partition = files` with a `@diamond.data` function"
+            )
+        options = {"held_out": held_out, "classes": classes, "pad_to": pad_to}
+        whole = dataset(source, batch=batch, seed=seed, **options)
+        dealt = partition_dataset(to_rows(whole), partition, sites)
+        digests = {**whole.fingerprint.digests, "data.sites": f"{sites}, {partition}"}
+        dealt = replace(dealt, fingerprint=replace(whole.fingerprint, digests=digests))
+        return UserDataset(dealt, whole.template, whole.source_dtypes)
     fraction: Any = 0.0
     other = None if isinstance(held_out, Mapping) and not held_out else held_out
     if isinstance(held_out, Real | None):
@@ -152,7 +174,8 @@ def dataset(
         len(train_rows),
         classes,
     )
-    return UserDataset(flat, padded_template, source_dtypes)
+    index = partial(index_rows, shuffled, rows, held_out_batch)
+    return UserDataset(flat, padded_template, source_dtypes, index)
 
 
 def _open_function(

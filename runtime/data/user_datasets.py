@@ -80,11 +80,13 @@ class UserDataset(OldDatasetNames):
         flat: The same data with batches as flat dicts.
         template: The user's tree, with the name of each array in its place.
         source_dtypes: The type that each array had, before any narrowing to 32 bits.
+        to_rows: Returns the examples by number, if a `FunctionDataset` has any.
     """
 
-    flat: ArrayDataset | FunctionDataset
+    flat: ArrayDataset | FunctionDataset | SiteDataset
     template: Template
     source_dtypes: Dtypes
+    to_rows: Callable[[], ArrayDataset] | None = None
 
     @property
     def num_classes(self) -> int | None:
@@ -153,4 +155,15 @@ def flatten_dataset(
             dtypes = wide
         marked = dataclasses.replace(data.fingerprint, preprocessing=format_1.MARKER)
         flat = dataclasses.replace(flat, fingerprint=marked)
+    if isinstance(flat, SiteDataset):
+        sites: Mapping[int, Any] = flat.datasets
+        sites = {i: dataclasses.replace(x, dtypes=dtypes) for i, x in sites.items()}
+        return dataclasses.replace(flat, datasets=sites), data.template
     return dataclasses.replace(flat, dtypes=dtypes), data.template
+
+
+def restore_tree(source: Dataset | None, sites: SiteDataset) -> Dataset:
+    """Gives the sites' batches the structure of those of `source`."""
+    if isinstance(source, UserDataset):
+        return UserDataset(sites, source.template, source.source_dtypes)
+    return sites

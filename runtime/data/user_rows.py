@@ -22,13 +22,16 @@ from diamond.compiler.step.batch_tree import (
     make_template,
     name_leaves,
 )
-from diamond.runtime.data.dataset import Batch, select_rows
+from diamond.runtime.data.array_dataset import ArrayDataset, cast_array
+from diamond.runtime.data.dataset import Batch, concat_batches, select_rows
 from diamond.runtime.data.sampling import Integers, make_permutation
 from diamond.runtime.data.user_arrays import Forms, convert_columns
+from diamond.runtime.failures import DataError
 
 # How much of a map-style dataset is read before training, to find faults early.
 MAX_SCANNED_EXAMPLES = 20_000
 MAX_SCANNED_BYTES = 64 * 2**20
+CHUNK_EXAMPLES = 256  # read at a time, where only one of their arrays is kept
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +47,48 @@ class Rows:
     count: int
     read: Callable[[Integers], Batch]
     arrays: Batch | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class _Column:
+    """One array of a map-style dataset, which is read when it is indexed."""
+
+    read: Callable[[Integers], Batch]
+    name: str
+
+    def __getitem__(self, rows: Integers) -> Any:
+        chunks = np.array_split(rows, len(rows) // CHUNK_EXAMPLES + 1)
+        return np.concatenate([self.read(chunk)[self.name] for chunk in chunks])
+
+
+class _MapDataset(ArrayDataset):
+    def _read(self, rows: Integers) -> Batch:
+        # In one call, since an image and its mask may share a random transformation.
+        column = next(x for x in self.arrays.values() if isinstance(x, _Column))
+        items = column.read(rows).items()
+        return {n: cast_array(x, f"`{n}`", self.dtypes[n]) for n, x in items}
+
+
+def index_rows(data: ArrayDataset, rows: Rows, held_out: Batch) -> ArrayDataset:
+    """Returns `data` with all of `rows` as its arrays, followed by `held_out`."""
+
+    def read(numbers: Integers) -> Batch:
+        own, rest = numbers[numbers < rows.count], numbers[numbers >= rows.count]
+        try:
+            parts = [rows.read(own)] if len(own) else []
+            return concat_batches([*parts, select_rows(held_out, rest - rows.count)])
+        except ValueError as error:
+            raise DataError(f"the data cannot be read: {error}") from error
+
+    numbers = np.arange(rows.count + len(next(iter(held_out.values()))))
+    arrays: dict[str, Any] = {name: _Column(read, name) for name in held_out}
+    if is_loaded := bool(rows.arrays or (len(arrays) == 1 and "y" in arrays)):
+        arrays = read(numbers)
+    elif "y" in arrays and held_out["y"].ndim <= 2:  # It may have the classes.
+        arrays["y"] = arrays["y"][numbers]
+    cls = ArrayDataset if is_loaded else _MapDataset
+    fields = data.batch_size, data.seed, data.num_classes, data.fingerprint, data.dtypes
+    return cls(arrays, data.train_rows, numbers[rows.count :], *fields)
 
 
 def is_map_style(source: Any, *, is_list_of_rows: bool = False) -> bool:

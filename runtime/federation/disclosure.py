@@ -46,7 +46,7 @@ def describe_study(
 
 
 _WITHOUT_PREVIEW = (
-    "the counts, names and statistics of the columns that the scheme uses",
+    "the counts, names and statistics of the columns or classes that the scheme uses",
     "the updates of its exchanges, whose size depends on the other sites' classes",
     "the mean loss of each round, and the sums of metrics over the held-out examples",
     "the model, to a site that returns and at the end",

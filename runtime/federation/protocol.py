@@ -2,7 +2,7 @@
 
     site sends      coordinator replies
     HELLO           SCHEME: its text, and the digests of its plugins
-    SCAN            GATHERED, with every site's column statistics (only for tables)
+    SCAN            GATHERED, with every site's statistics or classes (for own files)
     SUMMARY         GATHERED, with every site's counts and shapes
     READY           instructions, as in `islands/rounds/protocol.py`
     "end"           FINISH, with the result

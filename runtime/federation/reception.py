@@ -13,7 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Scheme, Table
-from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.runtime.data.site_encodings import (
+    check_encoding,
+    compare_encodings,
+    has_scans,
+)
 from diamond.runtime.data.table.scans import check_scan
 from diamond.runtime.federation import protocol, summaries
 from diamond.runtime.federation.expectations import (
@@ -86,7 +90,7 @@ class Reception:
         self.record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
         self._num_sites, self.num_to_start = scheme.mesh[0].size, num_to_start
         self._scheme, self.note = scheme, note
-        has_scan = isinstance(scheme.data, Table) and has_private_files(scheme)
+        has_scan = has_scans(scheme)
         kinds = [protocol.SCAN, protocol.SUMMARY] if has_scan else [protocol.SUMMARY]
         self._questions = [Expected(kind, {"value": accept_any}) for kind in kinds]
         self._values: dict[str, dict[int, Any]] = {kind: {} for kind in kinds}
@@ -184,10 +188,13 @@ class Reception:
                 if difference := summaries.find_difference(value, summary, other):
                     raise ValueError(difference)
             return
+        is_table = isinstance(self._scheme.data, Table)
         try:
-            check_scan(value)
+            (check_scan if is_table else check_encoding)(value)
         except ValueError as error:
             raise ValueError("sent malformed statistics") from error
+        if not is_table and (difference := compare_encodings(value, others)):
+            raise ValueError(difference)
         for other, (layout, _) in others.items():
             if value[0] != layout:
                 raise ValueError(

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.vocabulary import Policy, Scheme, Table
-from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import GatherResults, LogFn, no_log
 from diamond.runtime.data.open_scheme import gather_locally, open_scheme_data
+from diamond.runtime.data.site_encodings import has_scans
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation import protocol, summaries
 from diamond.runtime.federation.guard import require
@@ -57,7 +57,7 @@ class SiteSetup:
                 send more than a policy allows.
         """
         scheme = self.scheme
-        has_scan = isinstance(scheme.data, Table) and has_private_files(scheme)
+        has_scan = has_scans(scheme)
 
         def check(study: Study) -> None:
             total = study.estimate_sent_bytes()
@@ -70,7 +70,7 @@ class SiteSetup:
 
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:
             own = scan()
-            show(self._preview_table())
+            show(self._preview())
             scans = self._gather(link, protocol.SCAN, own[self.site])
             # A site that comes late has to scale its rows as the others do.
             own[self.site] = None
@@ -106,7 +106,7 @@ class SiteSetup:
                 policies,
             )
 
-    def _preview_table(self) -> Preview:
+    def _preview(self) -> Preview:
         # A site may have too few classes to make a model of its own.
         with contextlib.suppress(DataError):
             data = self._open_data(gather_locally, no_log)

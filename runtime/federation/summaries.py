@@ -30,6 +30,7 @@ from diamond.runtime.data.user_datasets import (
     UserDataset,
     count_held_out,
     flatten_dataset,
+    restore_tree,
 )
 from diamond.runtime.sums.columns import COLUMNS, describe_columns, read_columns
 
@@ -86,8 +87,8 @@ def find_difference(
         return f"has another kind of target than site {other_site}: classes or numbers"
     if any(summary.get(key) != other.get(key) for key in ("preprocessing", COLUMNS)):
         return (
-            f"has other classes, statistics or tokens than site {other_site}; tables "
-            "merge theirs under `partition = files`"
+            f"has other classes, statistics or tokens than site {other_site}; sites "
+            "merge classes and statistics under `partition = files`"
         )
     return None
 
@@ -98,9 +99,11 @@ def complete(
     """Adds the other sites' counts and classes to a site's own data."""
     if not has_private_files(scheme):
         return data
-    assert isinstance(data, SiteDataset)
+    sites, _ = flatten_dataset(data, scheme.train.precision)
+    assert isinstance(sites, SiteDataset)
     counts, classes = combine(summaries)
-    return dataclasses.replace(data, counts=tuple(counts), num_classes=classes)
+    sites = dataclasses.replace(sites, counts=tuple(counts), num_classes=classes)
+    return restore_tree(data, sites)
 
 
 def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
@@ -123,16 +126,18 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
 
     columns = {COLUMNS: first["columns"]} if "columns" in first else {}
     fingerprint = Fingerprint({}, preprocessing=columns)
-    if first["template"] is not None:
+    template = first["template"]
+    if template is not None and len(counts) == 1:
         held_out = make_batch(0, slice(counts[0].num_held_out))
         num_train = counts[0].num_train or None
         flat = FunctionDataset(
             make_batch, held_out, shapes, dtypes, fingerprint, num_train, classes
         )
-        return UserDataset(flat, first["template"], dtypes)
+        return UserDataset(flat, template, dtypes)
     shards = {
         name: (size // num_sites, *rest) for name, (size, *rest) in shapes.items()
     }
     shard = FunctionDataset(make_batch, {}, shards, dtypes, fingerprint)
     counts += [SiteCounts(0, 0, {})] * (num_sites - len(counts))
-    return SiteDataset({0: shard}, tuple(counts), classes, fingerprint)
+    sites = SiteDataset({0: shard}, tuple(counts), classes, fingerprint)
+    return sites if template is None else UserDataset(sites, template, dtypes)

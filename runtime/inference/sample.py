@@ -64,7 +64,7 @@ class CachedAttention:
         """Selects the current token's row from a table such as position embeddings."""
         return jax.lax.dynamic_slice_in_dim(jnp.asarray(rows), self.position, 1)
 
-    def attend(self, q: jax.Array, k: jax.Array, v: jax.Array, _: Any) -> jax.Array:
+    def attend(self, q: jax.Array, k: jax.Array, v: jax.Array, *_: Any) -> jax.Array:
         """Caches the token's key and value, and attends to all visible positions.
 
         `q` and the result have shape `[1, 1, heads, head_dim]`, while `k` and `v` have

@@ -13,6 +13,7 @@ from diamond.dsl.vocabulary.roles import find_inter_site_axis, find_site_axis
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.site_summaries import shares_class_counts
+from diamond.runtime.data.user_arrays import FORMS
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
 
@@ -67,6 +68,10 @@ def describe_statistics(
     if classes:
         classes = [x if isinstance(x, str) else f"{x:.17g}" for x in classes]
         lines.append(f"{subject}{_list_names(classes, 'class name')}")
+    if "tokenizer" in preprocessing:
+        lines.append("the tokenizer, and whether a separator occurs inside a file")
+    if FORMS in preprocessing:
+        lines.append("the names and types of its arrays, and of their columns")
     if shares_class_counts(scheme):
         lines.append("the number of training examples in each class")
     return lines

@@ -31,7 +31,6 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open_scheme import open_scheme_data
-from diamond.runtime.data.text import TextDataset
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.models import FunctionalModule, functionalize, make_module_factory
 from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
@@ -113,7 +112,7 @@ def make_built_in_task(
         has_tokens=has_tokens,
         remat=train.remat,
         experts=find_experts(scheme),
-        separator=data.separator if isinstance(data, TextDataset) else None,
+        separator=getattr(data, "separator", None),
         adapt=train.adapt,
         num_categories=count_categories(data.fingerprint.preprocessing)
         if isinstance(model, Clicks)

@@ -167,7 +167,7 @@ def balance_classes(train: Train, data: Dataset | None) -> Train:
     loss = train.loss
     if not isinstance(loss, CrossEntropy) or loss.weights != "balanced":
         return train
-    if isinstance(data, SiteDataset):
+    if isinstance(data, SiteDataset) and any(site.by_class for site in data.counts):
         # Federated data may be in other processes, which share only their counts.
         totals = sum((Counter(site.by_class) for site in data.counts), Counter[int]())
         counts = np.array([totals[label] for label in range(data.num_classes or 0)])

@@ -2,12 +2,16 @@
 
 import functools
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
-from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.roles import find_inter_site_axis
+from diamond.dsl.load import verify_scheme
+from diamond.dsl.vocabulary import Even, Policy, Scheme
+from diamond.dsl.vocabulary.plugins import PluginData, make_term
+from diamond.dsl.vocabulary.roles import count_sites, find_inter_site_axis
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.open_scheme import open_scheme_data
@@ -50,9 +54,19 @@ def load_data(
             data = open_scheme_data(
                 scheme, root, peers.rank, peers.num_processes, note, gather, policies
             )
+    flat, template = flatten_dataset(data, scheme.train.precision, note)
     if is_opened_here:
-        data = gather_site_metadata(data, peers.all_gather)
-    return flatten_dataset(data, scheme.train.precision, note)
+        flat = gather_site_metadata(flat, peers.all_gather)
+    elif flat is not data and isinstance(flat, SiteDataset):  # `diamond.dataset`
+        if len(flat.counts) != count_sites(scheme):
+            raise InvalidSchemeError(
+                f"the data has `sites={len(flat.counts)}`, but the scheme has "
+                f"{count_sites(scheme)}: match the outermost axis with `replicas`"
+            )
+        # The checker has not seen this partition, which `coded` would break.
+        term: Any = make_term(lambda: data, PluginData)
+        verify_scheme(replace(scheme, data=term(partition=Even())))
+    return flat, template
 
 
 def _check_enforceable(
