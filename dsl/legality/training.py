@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
 from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Rows, Zero
+from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import COMPRESSION, term_name
 from diamond.dsl.vocabulary.training import Call
@@ -111,7 +112,8 @@ def check_schedule_warmups(scheme: Scheme) -> Iterator[Finding]:
 
 def get_batch_size(scheme: Scheme) -> int | None:
     """Returns the global batch size, or None if user-supplied data declares none."""
-    return getattr(scheme.data, "batch", None)
+    data = scheme.data  # A plugin's `batch` may mean anything.
+    return None if data is None or isinstance(data, PluginData) else data.batch
 
 
 def check_batch_size(scheme: Scheme) -> Iterator[Finding]:

@@ -217,6 +217,7 @@ def drop_plugins(scheme: Scheme) -> Scheme:
     """Resets a plugin-defined model, data source or loss to its default.
 
     The legality rules cannot inspect plugins, and so treat them as caller-supplied.
+    Data with a `partition` stays, for the rules on sites.
 
     Example:
         >>> drop_plugins(Scheme("tiny")) == Scheme("tiny")
@@ -224,7 +225,8 @@ def drop_plugins(scheme: Scheme) -> Scheme:
     """
     if isinstance(scheme.model, PluginModel):
         scheme = replace(scheme, model=None)
-    if isinstance(scheme.data, PluginData):
+    is_split = isinstance(getattr(scheme.data, "partition", None), Term)
+    if isinstance(scheme.data, PluginData) and not is_split:
         scheme = replace(scheme, data=None)
     if isinstance(scheme.train.loss, PluginLoss):
         scheme = replace(scheme, train=replace(scheme.train, loss=Train().loss))
