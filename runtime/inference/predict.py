@@ -45,6 +45,7 @@ from diamond.runtime.inference.trained_run import (
     build_model,
     read_run,
 )
+from diamond.runtime.tasks.built_in import find_experts
 from diamond.runtime.tasks.user_metrics import (
     FORWARD_ADVICE,
     Forward,
@@ -208,7 +209,9 @@ def _compute_outputs(
         with wrap_value_errors():
             check_output_rows(shapes, min(2, examples.num_examples))
     batches = []
-    for inputs in examples.iter_batches(BATCH_SIZE):
+    mixture = find_experts(run.scheme)  # Each expert has room for all tokens.
+    size = max(2, BATCH_SIZE // mixture.experts) if mixture else BATCH_SIZE
+    for inputs in examples.iter_batches(size):
         if tables:  # For a row that does not exist, the model would return NaN.
             with as_data_error("the examples do not fit the model", (RowError,)):
                 find_rows(inputs)

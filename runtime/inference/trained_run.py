@@ -24,6 +24,7 @@ from diamond.runtime.checkpoints.identity import read_saved_scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
+from diamond.runtime.models.capacity import lift_capacity
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import (
@@ -139,14 +140,11 @@ def build_model(
         The model as pure functions, and its weights as a nested dict of NumPy arrays.
 
     Raises:
-        InvalidSchemeError: If `user_model` is required but missing, or the model is a
-            mixture of experts, whose routing depends on the full batch.
+        InvalidSchemeError: If `user_model` is required but missing.
     """
     scheme, tensors = run.scheme, run.tensors
     use_fp32_products(jax.default_backend(), scheme.train.precision)
     config, lora = scheme.model, scheme.train.adapt
-    if find_experts(scheme) is not None:
-        raise InvalidSchemeError("inference with mixtures of experts is not supported")
     if lora is not None:
         tensors = merge_adapters(tensors, lora)
     # The output width was inferred from the data, so recover it from the weights.
@@ -161,9 +159,13 @@ def build_model(
         model = config.make_module
     elif isinstance(config, Transformer):
         vocab_size = len(tensors["embed"])
-        model = make_module_factory(
-            config, (config.context,), vocab_size, has_tokens=True
+        experts = find_experts(scheme)
+        make = make_module_factory(
+            config, (config.context,), vocab_size, has_tokens=True, experts=experts
         )
+
+        def model(rngs: nnx.Rngs) -> Any:
+            return lift_capacity(make(rngs))
     else:
         is_hashed = isinstance(config, Clicks)
         count = count_categories(run.read_preprocessing()) if is_hashed else 0

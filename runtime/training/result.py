@@ -16,6 +16,7 @@ from diamond.compiler.program.program import Program
 from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.devices import keep_precision, set_precision
+from diamond.runtime.models.capacity import lift_capacity
 from diamond.runtime.training.saved_weights import read_weights
 
 
@@ -114,11 +115,11 @@ class TrainingResult:
             with keep_precision():
                 set_precision(program.scheme.train.precision)
                 state = reader.restore(step, program.abstract_state)
-                return program.model(state, member)
+                return lift_capacity(program.model(state, member))
         # Settings have changed since that step, and with them the arrays of a state.
         model = program.model(program.init(jax.random.key(0)), member)
         tensors = read_weights(reader, step, member)
         for path, variable in nnx.to_flat_state(nnx.state(model)):
             if (name := ".".join(map(str, path))) in tensors:
                 variable[...] = jax.numpy.asarray(tensors[name], variable.dtype)
-        return model
+        return lift_capacity(model)
