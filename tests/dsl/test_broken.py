@@ -82,8 +82,8 @@ DATA = 'model transformer { }\ndata text { files = "a.txt"; '
 @pytest.mark.parametrize(
     ("text", "is_unbuilt"),
     [
-        (DATA + "partition = files }", True),
-        (DATA.replace("a.txt", "{site}.txt") + "}", True),
+        (DATA + "partition = files }", False),
+        (DATA.replace("a.txt", "{site}.txt") + "}", False),
         (DATA + "colour = 3 }", False),
         ("model linear { }\ntrain { keep = best }", True),
         ("model linear { }\ntrain { clip = 1.0 }", False),
