@@ -78,11 +78,14 @@ def count_sites(scheme: Scheme) -> int:
     return axis.size if axis else 1
 
 
-def replicas_agree_after(scheme: Scheme, num_steps: int) -> bool:
+def replicas_agree_after(
+    scheme: Scheme, num_steps: int, course: tuple[tuple[int, int], ...] = ()
+) -> bool:
     """Returns whether all sites would evaluate the same model after `num_steps`.
 
     That model is the parameters or their running average, and the batch statistics.
     Equality by coincidence, as after gossip over a complete graph, does not count.
+    Without a `course` of `(first step, period)`, an adaptive period is its longest.
 
     Example:
         >>> from diamond.dsl.vocabulary import Replicas
@@ -108,6 +111,8 @@ def replicas_agree_after(scheme: Scheme, num_steps: int) -> bool:
         # A running average remembers the steps between two exchanges.
         if scheme.train.average is not None and period > 1:
             return False
+        if rule.adaptive:
+            period = next((p for s, p in course[::-1] if s < num_steps), period)
         if (min(phase.stop or num_steps, num_steps) - phase.start) % period:
             return False
     return True

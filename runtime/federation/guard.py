@@ -12,7 +12,6 @@ from statistics import fmean
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import NoCompression, Policy, Quorum
 from diamond.dsl.vocabulary.members import find_outer_replicas
-from diamond.dsl.vocabulary.roles import replicas_agree_after
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.protocol import PolicyError, is_count
 from diamond.runtime.federation.study import Study
@@ -171,7 +170,7 @@ class GuardedLink:
             is_due = study.is_evaluated(step, given.ends_run)
             require(is_due, f"an evaluation at step {step:,}")
         if given.sends_state:
-            is_common = replicas_agree_after(study.session.scheme, step)
+            is_common = study.sites_agree(step)
             require(
                 is_common or self._allows_replicas, "this site's uncompressed state"
             )

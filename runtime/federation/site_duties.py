@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 
 from diamond.compiler.step.state import State
-from diamond.dsl.vocabulary.roles import replicas_agree_after
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch
@@ -107,7 +106,7 @@ class SiteDuties:
                 step >= self._study.num_steps or scheme.train.keep or scheme.train.stop
             )
             saves_mean = bool(mean and may_be_result)
-            is_common = saves_mean or replicas_agree_after(scheme, step)
+            is_common = saves_mean or self._study.sites_agree(step)
             self._models.checkpoints.best_step = instruction.best_step
             if instruction.restores:
                 self._models.update_scheme(state)

@@ -107,6 +107,7 @@ class Study:
         shapes = session.data.example_shapes()
         with wrap_value_errors():
             self.island = Island(scheme, task, session.plan, shapes, devices)
+        self._course = max((x.course for x in session.plan.agreements), default=())
         self.has_exchange = self.island.has_collectives
         self.step_examples = self.island.program.plan.batch
         if session.regime.step_reads_all_rows:
@@ -134,8 +135,11 @@ class Study:
 
     def needs_mean(self, step: int) -> bool:
         """Returns whether the sites send their replicas after `step` steps."""
-        scheme = self.session.scheme
-        return self.is_evaluated(step) and not replicas_agree_after(scheme, step)
+        return self.is_evaluated(step) and not self.sites_agree(step)
+
+    def sites_agree(self, step: int) -> bool:
+        """Returns whether all sites have the same model after `step` steps."""
+        return replicas_agree_after(self.session.scheme, step, self._course)
 
     def list_evaluated_steps(self) -> list[int]:
         """Returns the steps after which the sites evaluate."""
@@ -202,6 +206,7 @@ class Study:
     def digest(self) -> str:
         """Identifies the scheme, with epochs as steps, and the shapes of its state."""
         text = emit_scheme(self.session.scheme) + repr(self.list_common(self.num_steps))
+        text += "".join(map(str, self._course))  # Devices may round a rate differently.
         return hashlib.sha256(text.encode()).hexdigest()
 
     @cached_property
