@@ -363,7 +363,7 @@ class Program:
             text = f"{text}\n\n{describe_runs(self.scheme, plan, machine)}"
         if self.scheme.interruptions is not None:
             text = f"{text}\n\n{describe_interruptions(self.scheme)}"
-        return text
+        return "\n\n".join(filter(None, [text, self.task.optimizer_traits.describe()]))
 
     def certify(self) -> Certificate:
         """Compiles every distinct step and checks its collectives against the plan.

@@ -11,7 +11,9 @@ from pathlib import Path
 import ml_dtypes
 import numpy as np
 
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.data import Text
+from diamond.dsl.vocabulary.groups import find_group
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data import format_1
@@ -58,8 +60,8 @@ def export_weights(
         run_dir: Run directory.
         to: A `.safetensors` file, or a Hugging Face directory. Only the files of an
             earlier export are replaced or deleted.
-        adapter: Whether to export only the LoRA adapters. By default, they are merged
-            into the base weights.
+        adapter: Whether to export only the LoRA adapters and what else was trained.
+            By default, they are merged into the base weights.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. None keeps the stored dtype.
 
     Returns:
@@ -94,8 +96,22 @@ def export_weights(
         tensors = merge_adapters(tensors, lora)
     if dtype is not None:  # cast after merging, so that values are rounded only once
         tensors = _cast_tensors(tensors, dtype)
+    # Batch statistics move even in a frozen layer.
+    moved = {
+        name
+        for name in tensors
+        if name.endswith((".mean", ".var"))
+        or not find_group(scheme.train, name.replace(".", "/")).frozen
+    }
     if adapter and is_file:
-        tensors = {name: x for name, x in tensors.items() if is_adapter_param(name)}
+        tensors = {
+            k: x for k, x in tensors.items() if k in moved or is_adapter_param(k)
+        }
+    elif adapter and not all(map(is_adapter_param, moved)):
+        raise InvalidSchemeError(
+            f"a `peft` directory would lack what was trained whole{NOT_BUILT}: "
+            f"write a {SUFFIX} file, or export the merged model"
+        )
     try:
         if is_file:
             export_target.check_file(to)

@@ -4,7 +4,6 @@ Patterns always see separate blocks, such as `blocks/3/mlp/up/kernel`. A pipelin
 that parameter in a row of `blocks/mlp/up/kernel`, and rows can differ only in `rate`.
 """
 
-import re
 from collections.abc import Callable
 from typing import Any
 
@@ -56,11 +55,11 @@ class ParamGroups:
     def _add_stack(self, name: str, order: list[int]) -> None:
         groups = [self._groups[f"{BLOCKS}/{index}/{name}"][0] for index in order]
         self._groups[f"{BLOCKS}/{name}"] = groups
-        if len(set(map(self._label, groups))) > 1:
+        if len({(self._label(group), group.anew) for group in groups}) > 1:
             finding = Finding(
                 "D156",
                 f"`pipeline` keeps `{BLOCKS}/*/{name}` in one array, so blocks cannot "
-                "differ in `frozen`, `optimizer` or `targets`",
+                "differ in `frozen`, `optimizer`, `anew` or `targets`",
                 GROUPS if self._train.groups else ("train", "adapt"),
                 help="give blocks their own `rate`: at 0, they stay as they are",
                 is_unbuilt=True,
@@ -125,9 +124,6 @@ class ParamGroups:
         for group in (*self._train.groups, *others):
             if paths := [path for path in self._shapes if group in self._groups[path]]:
                 size = sum(self._shapes[path].size for path in paths)
-                # One block stands for the others.
-                names = {re.sub(r"/\d+/", "/", path): path for path in paths}.values()
-                shown = format_names(list(dict.fromkeys([*names, *paths])))
                 lines.append(f"  {others.get(group) or format_term(group)}")
-                lines.append(f"    {size:,} values in {shown}")
+                lines.append(f"    {size:,} values in {format_names(paths)}")
         return "\n".join(lines) if self._train.groups else ""

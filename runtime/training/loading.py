@@ -94,7 +94,12 @@ def _check_enforceable(
 
 
 def build_task(
-    scheme: Scheme, root: Path, data: Dataset, template: Template, user_parts: UserParts
+    scheme: Scheme,
+    root: Path,
+    data: Dataset,
+    template: Template,
+    user_parts: UserParts,
+    note: LogFn,
 ) -> Task:
     """Builds the model, loss and optimizer, starting from any pretrained weights."""
     if scheme.distill is not None and user_parts.model is not None:
@@ -113,4 +118,4 @@ def build_task(
     task = user_parts.make_task(
         scheme, data, data.example_shapes(), read_batch, template
     )
-    return start_from_weights(task, scheme, root)
+    return start_from_weights(task, scheme, root, note)

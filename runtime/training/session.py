@@ -353,7 +353,7 @@ def open_session(
         user_parts = user_parts.with_plugins(scheme)
         inputs, passes = dict(data.fingerprint.preprocessing), None
         if regime.has_gradients:
-            task = build_task(scheme, root, data, template, user_parts)
+            task = build_task(scheme, root, data, template, user_parts, note)
             if FORMS in inputs:
                 shapes = data.example_shapes()
                 inputs[CALL] = describe_call(user_parts.loss, template, shapes)

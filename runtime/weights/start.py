@@ -8,6 +8,7 @@ zeros of the task's `init`.
 
 import contextlib
 import math
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -22,7 +23,9 @@ from numpy.typing import NDArray
 from diamond.compiler.step.task import Params, Task
 from diamond.dsl.check.pretrained_files import find_missing_weights
 from diamond.dsl.legality.data import find_path_problem
+from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.data import Text
+from diamond.dsl.vocabulary.groups import find_group
 from diamond.dsl.vocabulary.hugging_face import (
     CONFIG,
     parse_settings,
@@ -31,6 +34,7 @@ from diamond.dsl.vocabulary.hugging_face import (
 )
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import format_1
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import (
@@ -70,7 +74,9 @@ class _Slot:
         return _Slot(self.path, self.shape[1:], block_index)
 
 
-def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
+def start_from_weights(
+    task: Task, scheme: Scheme, root: Path, note: LogFn = warnings.warn
+) -> Task:
     """Makes a task start from `scheme.train.pretrained`, if that is set.
 
     The weights are either a Hugging Face directory for the built-in transformer, or
@@ -80,6 +86,7 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
         task: Task with random initialization.
         scheme: Training configuration that the task was built from.
         root: Directory that the scheme's paths are relative to.
+        note: Is told which layers start anew.
 
     Raises:
         DataError: If the files are unreadable.
@@ -104,7 +111,7 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
                 f"`{name}` has no `{CONFIG}`, which describes the architecture: copy "
                 "or download the complete directory"
             )
-        return _replace_initial_values(task, tensors, name)
+        return _replace_initial_values(task, tensors, scheme.train, note)
     data = scheme.data
     has_bytes = isinstance(data, Text) and data.tokenizer is None
     if has_bytes and (path / TOKENIZER).exists():
@@ -116,7 +123,7 @@ def start_from_weights(task: Task, scheme: Scheme, root: Path) -> Task:
         converted = from_hugging_face(scheme.model, path, tensors)
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
-    return _replace_initial_values(task, converted, name)
+    return _replace_initial_values(task, converted, scheme.train, note)
 
 
 def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
@@ -141,22 +148,32 @@ def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
 
 
 def _replace_initial_values(
-    task: Task, tensors: Mapping[str, LazyTensor], source: str
+    task: Task, tensors: Mapping[str, LazyTensor], train: Train, note: LogFn
 ) -> Task:
-    """Returns a task whose `init` and `load_weights` load the given tensors.
-
-    Args:
-        task: Task with random initialization.
-        tensors: Parameters and batch statistics, by dotted path in the module.
-        source: Origin of the tensors, for error messages.
-    """
+    """Returns a task whose `init` and `load_weights` load the tensors, by dotted path."""
     slots = {
         name: slot
         for name, slot in _find_slots(task, trace_model_state(task)).items()
         # LoRA adapters are optional, and keep their initial values if absent.
         if name in tensors or not is_adapter_param(name)
     }
-    _check_tensors(slots, tensors, source)
+    source = str(train.pretrained)
+    groups = {
+        name: find_group(train, name.replace(".", "/")) for name in (*slots, *tensors)
+    }
+    heads = _find_new_heads(slots, tensors)
+    new = {name for name, x in groups.items() if x.anew or name.startswith(heads)}
+    random = sorted(new & slots.keys())
+    slots = {name: slot for name, slot in slots.items() if name not in new}
+    _check_tensors(slots, {k: x for k, x in tensors.items() if k not in new}, source)
+    if frozen := [name for name in random if groups[name].frozen]:
+        raise InvalidSchemeError(
+            f"`{source}` has no weights that fit {format_names(frozen)}, and a new "
+            "head would stay frozen at random values: train it with "
+            '`groups = [group(paths = ["head/*"])]`'
+        )
+    if random:
+        note(f"initialized anew, and not from `{source}`: {format_names(random)}")
     stored = _stack_blocks(slots, tensors)
 
     def init(key: jax.Array) -> Params:
@@ -177,6 +194,19 @@ def _replace_initial_values(
         return unflatten_mapping(flat)
 
     return task._replace(init=init, load_weights=load_weights)
+
+
+def _find_new_heads(
+    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor]
+) -> tuple[str, ...]:
+    """Returns the layers of `head` that the file lacks, or has in another size."""
+    fits: dict[str, set[bool]] = {}
+    for name, slot in slots.items():
+        if name.startswith("head."):
+            layer = fits.setdefault(name[: name.rindex(".") + 1], set())
+            if name in tensors:
+                layer.add(tuple(tensors[name].shape) == slot.shape)
+    return tuple(layer for layer in fits if fits[layer] != {True})
 
 
 def _stack_blocks(
@@ -246,4 +276,8 @@ def _check_tensors(
     ]
     if lines:
         title = f"the weights in `{source}` do not match the model:"
-        raise InvalidSchemeError("\n".join([title, *truncate_lines(lines)]))
+        advice = (
+            "use the model that they belong to, or let a part start anew with "
+            '`groups = [group(paths = ["PART/*"], anew = true)]` in `train`'
+        )
+        raise InvalidSchemeError("\n".join([title, *truncate_lines(lines), advice]))

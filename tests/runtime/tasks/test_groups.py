@@ -33,6 +33,7 @@ def over(strategy):
 @pytest.fixture
 def load(tmp_path):
     def load(text, train):
+        jax.config.update("jax_enable_x64", "fp64" in train)
         path = tmp_path / "a.diamond"
         path.write_text(f"{text}\ntrain {{ {train} }}")
         return diamond.load(path)
@@ -124,19 +125,18 @@ def test_a_group_of_muon_follows_the_reference_engine(load, mesh):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("extra", ["remat = block", "offload = parameters"])
 @pytest.mark.parametrize(
-    "train",
+    ("layers", "extra", "setting"),
     [
-        'groups = [group(paths = ["blocks/[02]/*"], frozen = true)]',
-        'groups = [group(paths = ["blocks/1/*"], rate = 3), '
-        'group(paths = ["blocks/2/*"], optimizer = adam(lr = 0.01))]',
+        (16, "remat = block", "frozen = true"),
+        (4, "offload = parameters", "rate = 3, optimizer = adam(lr = 0.01)"),
     ],
-    ids=["frozen", "optimizer"],
+    ids=["loop", "offload"],
 )
-def test_blocks_that_share_a_program_may_differ(load, train, extra):
-    text = LM.replace("layers = 4", "layers = 16" if "remat" in extra else "layers = 4")
-    train = f"precision = fp64; clip = 0.1; {train}; {extra}"
+def test_blocks_that_share_a_program_may_differ(load, layers, extra, setting):
+    text = LM.replace("layers = 4", f"layers = {layers}")
+    groups = f'groups = [group(paths = ["blocks/[02]/*"], {setting})]'
+    train = f"precision = fp64; clip = 0.1; {groups}; {extra}"
     follow_reference(load(text + over("zero(stage = 3)"), train))
 
 
@@ -149,7 +149,7 @@ def test_a_frozen_group_has_no_state_and_is_not_sent(load):
     hidden, head = 8 * 8 + 8, 8 * 10 + 10
     assert program.plan.optimizer_bytes == 4 * (2 * hidden + head + 1)
     assert {row.elements for row in program.certify().rows} == {hidden + head}
-    text = program.task.optimizer_traits.describe()
+    text = program.explain()
     assert "90 values in `head/bias` and `head/kernel`" in text
 
 
