@@ -91,4 +91,6 @@ def find_param_sharding_axes(
 ) -> tuple[ShardingAxis, ...]:
     """Lists each mesh axis that shards parameters, with those parameters' indices."""
     wires = [mesh_wire(axis.name, axis.size) for axis in axes]
-    return find_sharding_axes(wires, [tensor.axes for tensor in tensors])
+    # A frozen parameter adds zero, and XLA drops a collective of nothing but zeros.
+    cutting_axes = [tensor.axes if tensor.needs_gradient else () for tensor in tensors]
+    return find_sharding_axes(wires, cutting_axes)

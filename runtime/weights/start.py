@@ -150,7 +150,7 @@ def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
 def _replace_initial_values(
     task: Task, tensors: Mapping[str, LazyTensor], train: Train, note: LogFn
 ) -> Task:
-    """Returns a task whose `init` and `load_weights` load the tensors, by dotted path."""
+    """Returns a task whose `init` and `load_weights` load the given tensors."""
     slots = {
         name: slot
         for name, slot in _find_slots(task, trace_model_state(task)).items()
@@ -163,9 +163,9 @@ def _replace_initial_values(
     }
     heads = _find_new_heads(slots, tensors)
     new = {name for name, x in groups.items() if x.anew or name.startswith(heads)}
+    _check_tensors(slots, tensors, source, new)
     random = sorted(new & slots.keys())
     slots = {name: slot for name, slot in slots.items() if name not in new}
-    _check_tensors(slots, {k: x for k, x in tensors.items() if k not in new}, source)
     if frozen := [name for name in random if groups[name].frozen]:
         raise InvalidSchemeError(
             f"`{source}` has no weights that fit {format_names(frozen)}, and a new "
@@ -263,9 +263,12 @@ def _find_slots(task: Task, params: Params) -> dict[str, _Slot]:
 
 
 def _check_tensors(
-    slots: Mapping[str, _Slot], tensors: Mapping[str, LazyTensor], source: str
+    slots: Mapping[str, _Slot],
+    tensors: Mapping[str, LazyTensor],
+    source: str,
+    new: set[str],
 ) -> None:
-    """Raises an error that lists missing, unexpected and misshapen tensors, if any."""
+    """Lists missing, unexpected and misshapen tensors, unless all of them are `new`."""
     expected = {name: str(list(slot.shape)) for name, slot in slots.items()}
     actual = {name: str(list(tensor.shape)) for name, tensor in tensors.items()}
     lines = [
@@ -274,7 +277,7 @@ def _check_tensors(
         for name in expected | actual
         if expected.get(name) != actual.get(name)
     ]
-    if lines:
+    if {name for name, _ in expected.items() ^ actual.items()} - new:
         title = f"the weights in `{source}` do not match the model:"
         advice = (
             "use the model that they belong to, or let a part start anew with "
