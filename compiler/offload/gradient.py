@@ -1,4 +1,4 @@
-"""The gradient of a built-in transformer, with one block's parameters at a time.
+"""The gradient of a model, with one block's parameters at a time.
 
 The forward pass keeps only the input of each block, from which the backward pass
 computes the block again. All microbatches pass through a block before the next one's
@@ -8,17 +8,21 @@ Reference: Pudipeddi et al., "Training large neural networks with constant memor
 a new execution algorithm", arXiv 2002.05645, 2020.
 """
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.compat import dce_jaxpr
-from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
+from diamond.compiler.offload.sections import (
+    Sections,
+    refuse_offload,
+    select_block,
+    select_read,
+)
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.parallelism.zero_gather import are_blocks_alike
+from diamond.compiler.step.model_variables import Variables, join_trees
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.task import (
     Batch,
@@ -27,53 +31,10 @@ from diamond.compiler.step.task import (
     collect_metrics,
     make_zeros,
 )
-from diamond.compiler.step.weighted_loss import add_weight_factor
+from diamond.compiler.step.weighted_loss import divide_logged_means
+from diamond.dsl.legality.layers import get_layer_name
 
 Tree = Any
-
-
-class Sections:
-    """Cuts a function of a whole model, such as its loss, before and after the blocks.
-
-    Each section calls all of `function`, with zeros for what it is not given. The rest
-    is dead code. `layers` are parameters by name, with a single block under `blocks`.
-    """
-
-    def __init__(
-        self, function: Callable[[Params, Batch], Any], layers: Params, num_blocks: int
-    ) -> None:
-        self._function, self._names = function, list(map(str, range(num_blocks)))
-        self._shapes = jax.eval_shape(lambda: layers)
-
-    def embed(self, layers: Params, x: None, batch: Batch) -> jax.Array:
-        """Returns the input of the first block."""
-        return self._call(layers, batch, lambda block, embedded: embedded)[0]
-
-    def block(self, layers: Params, x: jax.Array, batch: Batch) -> jax.Array:
-        """Returns the output of a block."""
-        return self._call(layers, batch, lambda block, _: block(x))[0]
-
-    def head(self, layers: Params, x: jax.Array, batch: Batch) -> Any:
-        """Returns the result of `function`, given the output of the last block."""
-        return self._call(layers, batch, lambda block, _: x)[1]
-
-    def _call(self, layers: Params, batch: Batch, blocks: Any) -> tuple[jax.Array, Any]:
-        params = make_zeros(self._shapes) | layers
-        params[BLOCKS] = dict.fromkeys(self._names, params[BLOCKS])
-        features: list[jax.Array] = []
-
-        def replace(block: Any, embedded: jax.Array) -> jax.Array:
-            features.append(blocks(block, embedded))
-            return features[0]
-
-        with configure_loop(LoopSettings(replace_blocks=replace)):
-            result = self._function(params, batch)
-        return features[0], result
-
-
-def select_block(params: Params, index: int) -> Params:
-    """Returns the `layers` of `Sections` with the given block."""
-    return {**params, BLOCKS: params[BLOCKS][str(index)]}
 
 
 class BlockGradient(NamedTuple):
@@ -82,6 +43,7 @@ class BlockGradient(NamedTuple):
     Attributes:
         metrics: The local loss.
         gradients: In the owned layout.
+        variables: Those of the next step.
         inputs: The input of each block, and of the head.
         backward: For each turn of the backward pass, the other arrays that it computes,
             and the names of the layers whose gradients it completes.
@@ -89,33 +51,36 @@ class BlockGradient(NamedTuple):
 
     metrics: Metrics
     gradients: Params
-    inputs: list[jax.Array]
+    variables: Variables
+    inputs: list[Tree]
     backward: list[tuple[Tree, list[str]]]
 
 
 def differentiate_by_blocks(
-    model: ShardedModel, params: Params, batch: Batch
+    model: ShardedModel, params: Params, variables: Variables, batch: Batch
 ) -> BlockGradient:
     """Computes what `model.value_and_grad` does. Must run inside `shard_map`.
 
     Raises:
-        ValueError: If the optimizer freezes some blocks and not others.
+        ValueError: If one program cannot stand for all blocks.
     """
-    if not are_blocks_alike(model.tensors):
-        raise ValueError(
-            "`offload = parameters` runs one program for all blocks, but the optimizer "
-            "freezes them differently; support for this is not built yet: use "
-            "`offload = optimizer`"
-        )
+    task, kept = model.task, variables or {}
+    _check_blocks(model, params, kept)
     num_blocks, count = len(params[BLOCKS]), model.num_microbatches
-    if model.task.weighted_loss is not None:
-        batch = add_weight_factor(batch, model.axes, model.task, count)
+    batch = model.prepare_batch(batch)
     leaves, treedef = jax.tree.flatten(params)
     indices = select_block(jax.tree.unflatten(treedef, range(len(leaves))), 0)
 
+    def find_leaves(layers: Params) -> list[int]:
+        return jax.tree.leaves({name: indices[name] for name in layers})
+
     def select_zero(layers: Params) -> Any:
-        own = jax.tree.leaves({name: indices[name] for name in layers})
-        return model.zero and model.zero.select(own)
+        return model.zero and model.zero.select(find_leaves(layers))
+
+    def name_layers(layers: Params) -> list[str]:
+        return sorted(
+            {get_layer_name(model.tensors[i].path) for i in find_leaves(layers)}
+        )
 
     def gather(layers: Params) -> Params:
         if not (zero := select_zero(layers)):
@@ -128,19 +93,29 @@ def differentiate_by_blocks(
     def reduce(gradients: Params) -> Params:
         if zero := select_zero(gradients):
             gradients = zero.reduce_scatter(gradients)
-        sequence = model.groups.sequence
-        return sequence.sum(gradients) if sequence else gradients
+        tensors = [model.tensors[i] for i in find_leaves(gradients)]
+        return model.groups.sum_gradients(gradients, tensors)
 
-    def compute_metrics(params: Params, batch: Batch) -> Metrics:
+    def compute_metrics(state: Params, batch: Batch) -> Any:
         assert model.loss is not None
-        metrics = collect_metrics(model.loss(params, None, batch)[0])
-        return {name: value / count for name, value in metrics.items()}
+        # The model takes its parameters and its variables from either tree by name.
+        value, updated = model.loss(state, variables and state, batch)
+        if not set(map(id, jax.tree.leaves(updated))) <= set(
+            map(id, jax.tree.leaves(state))
+        ):
+            raise refuse_offload(
+                "the model updates batch statistics or other variables"
+            )
+        return jax.tree.map(lambda x: x / count, collect_metrics(value))
 
-    def forward(section: Any, layers: Params, x: Any, batch: Batch) -> jax.Array:
+    def bind(section: Any, own: Variables) -> Any:
+        return lambda layers, *args: section(join_trees(layers, own), *args)
+
+    def forward(section: Any, layers: Params, x: Any, batch: Batch) -> Tree:
         full = gather(layers)
-        y: jax.Array
-        _, y = _map_microbatches(lambda *a: (None, section(full, *a)), count, x, batch)
-        return y
+        return _map_microbatches(lambda *a: (None, section(full, *a)), count, x, batch)[
+            1
+        ]
 
     def backward(section: Any, layers: Params, x: Any, dy: Any, batch: Batch) -> Any:
         """Returns `((metrics, gradients), dx)`. Only the head has no `dy`."""
@@ -157,40 +132,59 @@ def differentiate_by_blocks(
         return _map_microbatches(pull_back, count, x, dy, batch)
 
     scale = model.loss_scale
-    sections = Sections(compute_metrics, gather(select_block(params, 0)), num_blocks)
+    own = [select_block(kept, index) for index in range(num_blocks)]
+    whole = join_trees(gather(select_block(params, 0)), own[0])
+    sections = Sections(compute_metrics, whole, num_blocks)
+    sections.check(batch)
+    embed, head = (bind(f, drop_blocks(kept)) for f in (sections.embed, sections.head))
     blocks = [{BLOCKS: params[BLOCKS][str(index)]} for index in range(num_blocks)]
     others = drop_blocks(params)
-    first = _select_read(lambda p: sections.embed(gather(p), None, batch), others)
+    first = select_read(lambda p: forward(embed, p, None, batch), others)
     # With `jit`, the blocks share a trace, and so an executable.
-    run_block = jax.jit(lambda *args: forward(sections.block, *args))
-    revert_block = jax.jit(lambda *args: backward(sections.block, *args))
+    run_block = jax.jit(lambda own, *args: forward(bind(sections.block, own), *args))
+    revert_block = jax.jit(
+        lambda own, *args: backward(bind(sections.block, own), *args)
+    )
 
-    inputs = [forward(sections.embed, first, None, batch)]
-    for block in blocks:
-        inputs.append(run_block(block, inputs[-1], batch))
-    last = _select_read(lambda p: sections.head(gather(p), inputs[-1], batch), others)
-    (metrics, late), dy = backward(sections.head, last, inputs[-1], None, batch)
+    inputs = [forward(embed, first, None, batch)]
+    for name in select_read(lambda p: run_block(own[0], p, inputs[0], batch), others):
+        raise refuse_offload(f"beside their input, they get values of `{name}`")
+    for index, block in enumerate(blocks):
+        inputs.append(run_block(own[index], block, inputs[-1], batch))
+    last = select_read(lambda p: forward(head, p, inputs[-1], batch), others)
+    last |= {name: x for name, x in others.items() if name not in first}  # Unused.
+    (metrics, late), dy = backward(head, last, inputs[-1], None, batch)
+    if task.logs_means:
+        metrics = divide_logged_means(metrics, model.axes)
     late = reduce(late)
     # A tied embedding's gradient waits on the device for its second part.
     shared = {name: late.pop(name) for name in first if name in late}
-    turns = [((metrics, dy, shared), list(late))]
+    turns = [((metrics, dy, shared), name_layers(late))]
     gradients = late | {BLOCKS: {}}
-    for index in reversed(range(num_blocks)):
-        (_, block), dy = revert_block(blocks[index], inputs[index], dy, batch)
-        gradients[BLOCKS][str(index)] = reduce(block)[BLOCKS]
-        turns.append((dy, [f"{BLOCKS}/{index}"]))
-    (_, early), _ = backward(sections.embed, first, None, dy, batch)
+    for i in reversed(range(num_blocks)):
+        (_, block), dy = revert_block(own[i], blocks[i], inputs[i], dy, batch)
+        gradients[BLOCKS][str(i)] = reduce(block)[BLOCKS]
+        turns.append((dy, [f"{BLOCKS}/{i}"]))
+    (_, early), _ = backward(embed, first, None, dy, batch)
     gradients |= reduce(early)
     gradients |= {n: jax.tree.map(jnp.add, gradients[n], shared[n]) for n in shared}
-    return BlockGradient(metrics, gradients, inputs, [*turns, (None, list(first))])
+    variables = task.variables and task.variables.start_next_step(variables)
+    return BlockGradient(
+        metrics, gradients, variables, inputs, [*turns, (None, name_layers(first))]
+    )
 
 
-def _select_read(function: Callable[[Params], Any], layers: Params) -> Params:
-    """Returns the layers that a function of them reads."""
-    jaxpr = jax.make_jaxpr(function)(layers).jaxpr
-    _, is_read = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
-    flags = jax.tree.unflatten(jax.tree.structure(layers), is_read)
-    return {name: x for name, x in layers.items() if any(jax.tree.leaves(flags[name]))}
+def _check_blocks(model: ShardedModel, params: Params, variables: Variables) -> None:
+    use = model.task.block_use
+    if use.obstacle:
+        raise refuse_offload(use.obstacle)
+    if not are_blocks_alike(model.tensors):
+        raise refuse_offload("the optimizer freezes them differently")
+    if model.task.gathers_batch:
+        raise refuse_offload("the loss calls `diamond.gather_batch`")
+    trees = {jax.tree.structure(select_block(variables, i)) for i in params[BLOCKS]}
+    if len(trees) > 1 or not use.are_constants_equal:
+        raise refuse_offload("they share a variable, or hold plain arrays that differ")
 
 
 def _map_microbatches(function: Any, count: int, *rows: Tree) -> tuple[Tree, Tree]:

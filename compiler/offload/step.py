@@ -185,8 +185,11 @@ class OffloadedLowering(Lowering):
             return result
 
         if plan.offload == "parameters":
-            result = differentiate_by_blocks(model, state.params, batch)
+            result = differentiate_by_blocks(
+                model, state.params, state.variables, batch
+            )
             metrics, gradients = result.metrics, result.gradients
+            state = state._replace(variables=result.variables)
         else:
             metrics, gradients, variables = member_step.compute_gradients(
                 state, batch, model, active

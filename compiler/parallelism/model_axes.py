@@ -7,13 +7,13 @@ device group for its collectives. Parameter dims are identified by logical names
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.compiler.parallelism.tensor import count_shards
-from diamond.compiler.plan import EXPERT_DIM, MeshAxis
+from diamond.compiler.plan import EXPERT_DIM, MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 
@@ -50,6 +50,16 @@ class ModelAxes(NamedTuple):
         if self.tensor is not None:
             return size // count_shards(name, size, self.tensor.size)
         return size
+
+    def sum_gradients(self, gradients: Any, tensors: Sequence[TensorSpec]) -> Any:
+        """Adds up the gradients of the devices that saw only some of the tokens."""
+        if self.sequence is not None:
+            gradients = self.sequence.sum(gradients)
+        if self.expert is None:
+            return gradients
+        # An expert's gradient is complete, since the all-to-all delivered all tokens.
+        is_expert = [self.expert.axis in tensor.axes for tensor in tensors]
+        return self.expert.sum_unsharded(gradients, is_expert)
 
     def row_group(self, input_dims: Sequence[str]) -> DeviceGroup | None:
         """Returns the group that splits a kernel with the named input dims."""

@@ -105,10 +105,12 @@ def pipeline_value_and_grad(
 
     def value_and_grad(params: Any, variables: Any, batch: Any) -> tuple[Any, Any, Any]:
         """Runs this device's stage through all ticks of the schedule."""
-        if variables is not None and table.splits_backward:
+        dtypes = [leaf.dtype for leaf in jax.tree.leaves(variables)]
+        # Random streams are not read back, but running averages would have to be.
+        if table.splits_backward and any(dtype != jnp.uint32 for dtype in dtypes):
             raise ValueError(
                 f"`schedule = zero_bubble` over `{axis.name}` cannot be combined "
-                "with dropout or batch statistics: use `one_f_one_b`"
+                "with batch statistics: use `one_f_one_b`"
             )
         blocks = params[BLOCKS]
         ends = drop_blocks(params)

@@ -70,6 +70,16 @@ class SequenceGroup(DeviceGroup):
         # This must match `make_zigzag_order`, which arranges the batch on the host.
         return jnp.concatenate([take_chunk(rank), take_chunk(num_chunks - 1 - rank)])
 
+    def select_tokens(self, x: jax.Array) -> jax.Array:
+        """Inverts `gather_tokens`, for what a user's loss passes to the model."""
+        if x.shape[1] % (count := count_token_chunks(self.size, self.method)):
+            raise ValueError(
+                f"`sequence over {self.axis}` cannot split the {x.shape[1]} tokens "
+                f"that the loss passes to the model into {count} chunks: pass all "
+                "tokens, and cut the outputs instead"
+            )
+        return self.select_local(x.T).T
+
     def gather_tokens(self, x: jax.Array) -> jax.Array:
         """Gathers `[examples, tokens / N]` to `[examples, tokens]`, in text order."""
         with jax.named_scope(self.scope):

@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import jax
+import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.parallelism.layers.block_loop import (
     BlockFeed,
+    LoopSettings,
     make_feed,
     stack_blocks,
 )
@@ -21,8 +23,6 @@ from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.parallelism.zero import ZeroGroup
 from diamond.compiler.plan import TensorSpec
-
-HEAD = "head"
 
 
 def are_blocks_alike(tensors: Sequence[TensorSpec]) -> bool:
@@ -45,17 +45,19 @@ class ZeroGather:
         precision: With "bf16", shards are rounded before they are sent.
         is_looped: Whether the loss applies its blocks through `scan_blocks`.
         tensors: The specs of all parameters.
+        late: The layers that the loss reads only after the blocks.
     """
 
     group: ZeroGroup
     precision: str
     is_looped: bool
     tensors: Sequence[TensorSpec]
+    late: Sequence[str]
 
     def __call__(
         self, shards: Tree, placeholders: Tree | None = None
-    ) -> tuple[Tree, BlockFeed | None]:
-        """Returns the parameters, and the feed of the blocks if these remain shards.
+    ) -> tuple[Tree, LoopSettings]:
+        """Returns the parameters, and the settings that feed a loop its blocks.
 
         Args:
             shards: This device's shard of every parameter.
@@ -63,7 +65,8 @@ class ZeroGather:
                 gradients, unreduced. Otherwise the shards receive them, reduced.
         """
         if not self.is_looped:
-            return self._gather(self.group, shards, placeholders), None
+            # A loop without a feed would need all blocks gathered at once.
+            return self._gather(self.group, shards, placeholders), LoopSettings(False)
         leaves, treedef = jax.tree.flatten(shards)
         indices = jax.tree.unflatten(treedef, range(len(leaves)))
         block_indices, _ = _split(indices)
@@ -83,19 +86,25 @@ class ZeroGather:
             full = placeholders and {name: placeholders[name] for name in layers}
             return self._gather(group, layers, full)
 
-        is_head_trained = any(
-            t.path.startswith(f"{HEAD}/") and t.needs_gradient for t in self.tensors
-        )
-        late = {HEAD: others.pop(HEAD)} if is_head_trained else {}
+        trained = {t.path.partition("/")[0] for t in self.tensors if t.needs_gradient}
+        late = {name: others.pop(name) for name in self.late if name in trained}
 
-        def finish(x: jax.Array) -> tuple[jax.Array, Tree]:
+        def finish(x: Tree) -> tuple[Tree, Tree]:
             # Transposed, the barrier sends the head's gradient before the blocks'
             # backward pass, through which XLA would otherwise keep it whole.
             x, layers = jax.lax.optimization_barrier((x, late))
             return x, self._round(gather_layers(layers))
 
         feed = BlockFeed((own.stacks, stacks), load, finish)
-        return shards | gather_layers(others), feed
+        # What the feed will replace is never read, but the model may ask its shape.
+        block, blanks = jax.tree.map(
+            lambda x: jnp.zeros(x.shape, x.dtype),
+            jax.eval_shape(
+                lambda: (block_group.all_gather(blocks[0]), gather_layers(late))
+            ),
+        )
+        blanks[BLOCKS] = dict.fromkeys(shards[BLOCKS], block)
+        return blanks | gather_layers(others), LoopSettings(make_feed=lambda _: feed)
 
     def _round(self, params: Tree) -> Tree:
         """Rounds the parameters that are too small to be sharded and gathered."""

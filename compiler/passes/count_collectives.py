@@ -106,7 +106,9 @@ def count_collectives(
     def step(params: Any, variables: Any, batch: Any) -> Any:
         """Runs the parts of a training step that communicate within a replica."""
         if plan.offload == "parameters":
-            loss, gradients, *_ = differentiate_by_blocks(model, params, batch)
+            loss, gradients, *_ = differentiate_by_blocks(
+                model, params, variables, batch
+            )
         else:
             loss, gradients, variables = model.value_and_grad(params, variables, batch)
         gradients, residuals = model.reduce_compressed(

@@ -8,7 +8,7 @@ from jax.sharding import Mesh
 
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.cost.memory import count_peak_bytes
-from diamond.compiler.offload.gradient import Sections, select_block
+from diamond.compiler.offload.sections import Sections, select_block
 from diamond.compiler.offload.step import OffloadedLowering
 from diamond.compiler.offload.turns import DEVICE, HOST, Turns, jit_by_array, move_tree
 from diamond.compiler.parallelism.ensemble import find_member_axis
@@ -22,9 +22,17 @@ from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.liveness import count_host_bytes, estimate_peak_bytes
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.ensembles import make_measure
+from diamond.compiler.step.model_variables import get_variables_init, join_trees
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State, StateArrays
-from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Params, Task
+from diamond.compiler.step.task import (
+    Batch,
+    BatchShapes,
+    Metrics,
+    Params,
+    Task,
+    trace_init,
+)
 
 
 class _StepInTurns(AbstractStep):
@@ -144,9 +152,10 @@ class StreamedExecutables(OffloadedExecutables):
             shardings = place(context.specs.owned)
             self.average = ParameterAverage(decay, shardings, self.frozen, jit_by_array)
         replicated = context.make_shardings(jax.sharding.PartitionSpec())
-        sections = _cut_measure(plan, task)
+        sections = _cut_measure(plan, task, batch_shapes)
+        count = 1 if task.measures_batches else plan.accumulate
         embed, block, head = (
-            partial(_map_examples, section, plan.accumulate) for section in sections
+            partial(_map_examples, section, count) for section in sections
         )
         self.sections = (
             jax.jit(embed),
@@ -180,14 +189,17 @@ class StreamedExecutables(OffloadedExecutables):
         """Like the original, but the model stays in host memory."""
         if self._context.replica_dims.params:
             return super().consolidate(state, equal_axis=equal_axis)
-        return getattr(state, "average", None) or state.params
+        return join_trees(
+            getattr(state, "average", None) or state.params, state.variables
+        )
 
 
-def _cut_measure(plan: Plan, task: Task) -> tuple[Any, Any, Any]:
+def _cut_measure(plan: Plan, task: Task, batch: BatchShapes) -> tuple[Any, Any, Any]:
     """Returns the sections of an evaluation. Dim 1 of their `x` has any members."""
-    shapes = task.abstract_params()
+    shapes = join_trees(task.abstract_params(), trace_init(get_variables_init(task)))
     layers, num_blocks = select_block(shapes, 0), len(shapes[BLOCKS])
     one = Sections(task.measure, layers, num_blocks)
+    one.check(dict(batch))
     if find_member_axis(plan.axes) is None:
         return one.embed, one.block, one.head
 
@@ -203,7 +215,11 @@ def _cut_measure(plan: Plan, task: Task) -> tuple[Any, Any, Any]:
     heads = task._replace(measure=cut_head(task.measure), predictions=parts)
     measure = make_measure(plan.axes, heads)
     embed, block = (jax.vmap(f, (0, 1, None), 1) for f in (one.embed, one.block))
-    return embed, block, lambda own, x, batch: measure((own, x.swapaxes(0, 1)), batch)
+    return (
+        embed,
+        block,
+        lambda own, x, batch: measure((own, [a.swapaxes(0, 1) for a in x]), batch),
+    )
 
 
 def _measure(sections: Any, fetch: Any, params: Params, batch: Batch) -> Metrics:
@@ -212,7 +228,7 @@ def _measure(sections: Any, fetch: Any, params: Params, batch: Batch) -> Metrics
     x = embed(others, None, batch)
     for index in range(len(blocks)):
         block = fetch(blocks[str(index)])  # The last one computes.
-        x = apply_block({BLOCKS: block}, jax.block_until_ready(x), batch)
+        x = apply_block(others | {BLOCKS: block}, jax.block_until_ready(x), batch)
     metrics: Metrics = head(others, x, batch)
     return metrics
 

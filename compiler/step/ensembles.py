@@ -100,9 +100,8 @@ def check_consolidation(
     if axis.strategy.consolidation == "vote":
         params = task.abstract_params()
         metrics = jax.eval_shape(task.measure, params, dict(batch))
-        # Only classification tasks report an accuracy. A user-defined loss, which has
-        # no `routed_loss`, does not say which outputs are classes.
-        if "accuracy" not in metrics or task.routed_loss is None:
+        # Only classification tasks report an accuracy.
+        if "accuracy" not in metrics or not task.predictions.may_vote:
             raise ValueError(
                 f"{clause} votes on classes, but the model does not predict any: use "
                 "`consolidation = average`"

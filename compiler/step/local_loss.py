@@ -60,8 +60,7 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
     elif groups != UNSHARDED and task.sharded_loss is not None:
         loss = _pass_variables(task.sharded_loss(groups))
     else:
-        # Use the most informative variant that the task has.
-        loss = _pass_variables(task.loss_and_aux or task.weighted_loss or task.loss)
+        loss = _pass_variables(task.training_loss)
 
     def normalized_loss(params: Params, variables: Variables, batch: Batch) -> Any:
         # A weighted loss returns a sum and a local weight. Normalize by the global

@@ -24,7 +24,6 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.block_loop import (
-    BlockFeed,
     LoopSettings,
     configure_loop,
 )
@@ -173,16 +172,21 @@ class ShardedModel:
         """
         return _jit_gradient(self)(params, variables, batch)
 
+    def prepare_batch(self, batch: Batch) -> Batch:
+        """Adds to a device's batch what its loss needs to know of the other devices."""
+        if self.task.reads_all_tokens and (sequence := self.groups.sequence):
+            batch = {name: sequence.gather_tokens(x) for name, x in batch.items()}
+        if self.task.weighted_loss is not None:
+            num_microbatches = self.num_microbatches * count_microbatches(self.axes)
+            batch = add_weight_factor(batch, self.axes, self.task, num_microbatches)
+        return add_example_indices(batch, self.axes) if self.task.variables else batch
+
     def _value_and_grad(
         self, params: Params, variables: Variables, batch: Batch
     ) -> GradientResult:
         if ROUTES in batch:
             return self._differentiate_by_rows(params, variables, batch)
-        if self.task.weighted_loss is not None:
-            num_microbatches = self.num_microbatches * count_microbatches(self.axes)
-            batch = add_weight_factor(batch, self.axes, self.task, num_microbatches)
-        if self.task.variables is not None:
-            batch = add_example_indices(batch, self.axes)
+        batch = self.prepare_batch(batch)
         if not self.task.gathers_batch:
             return self._sum_gradients(params, variables, batch)
         # The loss calls `gather_batch` to compare examples, e.g. a contrastive loss.
@@ -222,14 +226,7 @@ class ShardedModel:
     ) -> GradientResult:
         """Reduces gradients over microbatches and over the replica's devices."""
         metrics, gradients, variables = self._accumulate(params, variables, batch)
-        if self.groups.sequence is not None:
-            # Each device saw only some of the tokens. `loss_scale` makes this a mean.
-            gradients = self.groups.sequence.sum(gradients)
-        if self.groups.expert is not None:
-            # Expert gradients are complete, because the all-to-all delivered the tokens
-            # of every device. All other layers saw only the local tokens.
-            is_expert = [self.groups.expert.axis in t.axes for t in self.tensors]
-            gradients = self.groups.expert.sum_unsharded(gradients, is_expert)
+        gradients = self.groups.sum_gradients(gradients, self.tensors)
         if self.task.logs_means:
             metrics = divide_logged_means(metrics, self.axes)
         if self.task.variables is not None:
@@ -280,12 +277,13 @@ class ShardedModel:
         """Differentiates one microbatch, gathering the parameters inside the loss."""
         zero = self.zero
         assert zero is not None
-        is_looped = self.task.has_block_loop and self._are_blocks_alike
-        gather = ZeroGather(zero, self.precision, is_looped, self.tensors)
+        use = self.task.block_use
+        is_looped = use.is_deep and not use.obstacle and self._are_blocks_alike
+        gather = ZeroGather(zero, self.precision, is_looped, self.tensors, use.late)
 
         def loss(shards: Params, variables: Variables, batch: Batch) -> LossWithAux:
-            params, feed = gather(self._stop_frozen(shards))
-            return self._scaled_loss(params, variables, batch, feed)
+            params, loop = gather(self._stop_frozen(shards))
+            return self._scaled_loss(params, variables, batch, loop)
 
         if self.compressed is None:
             # Autodiff inserts the reduce-scatter, as the transpose of the all-gather.
@@ -298,8 +296,8 @@ class ShardedModel:
         def unreduced_loss(
             placeholders: Params, shards: Params, variables: Variables, batch: Batch
         ) -> LossWithAux:
-            params, feed = gather(shards, self._stop_frozen(placeholders))
-            return self._scaled_loss(params, variables, batch, feed)
+            params, loop = gather(shards, self._stop_frozen(placeholders))
+            return self._scaled_loss(params, variables, batch, loop)
 
         leaves, treedef = jax.tree.flatten(shards)
         # Undo only ZeRO's sharding; the other strategies still split the tensors.
@@ -317,11 +315,11 @@ class ShardedModel:
         params: Params,
         variables: Variables,
         batch: Batch,
-        feed: BlockFeed | None = None,
+        loop: LoopSettings | None = None,
     ) -> LossWithAux:
         """Returns the scaled loss, with unscaled metrics and new variables."""
         assert self.loss is not None
-        with configure_loop(LoopSettings(self._are_blocks_alike, feed)):
+        with configure_loop(loop or LoopSettings(self._are_blocks_alike)):
             value, variables = self.loss(self._stop_frozen(params), variables, batch)
         metrics = collect_metrics(value)
         loss = metrics["loss"]
@@ -378,12 +376,7 @@ def _make_pipeline(
             "only the last stage computes the loss; support for this is not built yet: "
             "use `zero`"
         )
-    if task.pipeline_parts is None:
-        raise ValueError(
-            f"`pipeline over {axis.name}` cannot combine a built-in model with a "
-            "user-defined loss; support for this is not built yet: name the loss in "
-            "the scheme, pass a user-defined model too, or use `zero`"
-        )
+    assert task.pipeline_parts is not None
     pooled_axes = find_pooled_axes(task, axes)
     parts = task.pipeline_parts(groups, pooled_axes)
     pipeline = pipeline_value_and_grad(axis, parts, loss_scale)

@@ -30,7 +30,9 @@ Numbers = Mapping[tuple[str, ...], jax.Array]
 OptimizerFactory = Callable[[ParamLayout], optax.GradientTransformation]
 Metrics = dict[str, jax.Array]  # "loss" and any auxiliary outputs
 PREDICTED = "diamond.predicted"  # key of the raw predictions in `Task.measure`
-TokenGroups = tuple[tuple[int, ...], ...]  # token positions that are routed together
+PENALTY = "diamond.penalty"  # key in `aux` of a term to add to a `Mean`, once divided
+# Batch key of the token positions that experts route together, `[examples, groups, n]`.
+ROUTING_GROUPS = "diamond.groups"
 T = TypeVar("T")
 # The current implementation of `gather_batch`. A context variable lets the compiler
 # swap it during tracing without changing the signature of the user's loss.
@@ -110,9 +112,20 @@ def split_aux(value: Any) -> tuple[Any, dict[str, Any]]:
     return value if type(value) is tuple else (value, {})
 
 
+def add_penalty(value: Any, penalty: jax.Array) -> Any:
+    """Adds a plain mean over the parts of a batch to `loss` or `(loss, aux)`."""
+    loss, aux = split_aux(value)
+    if isinstance(loss, Mean):
+        return loss, {**aux, PENALTY: aux.get(PENALTY, 0) + penalty}
+    loss = loss + penalty.astype(loss.dtype)
+    return (loss, aux) if aux else loss
+
+
 def collect_metrics(value: Any) -> Metrics:
     """Converts `loss` or `(loss, aux)` to one dict, in the dtype of the scalar loss."""
     loss, aux = split_aux(value)
+    if PENALTY in (aux := dict(aux)):
+        loss += aux.pop(PENALTY).astype(loss.dtype)
     # With the cast, counts and booleans can be averaged too.
     return {"loss": loss, **jax.tree.map(lambda x: jnp.asarray(x, loss.dtype), aux)}
 
@@ -128,12 +141,30 @@ class Predictions(NamedTuple):
         model_metrics: `(params, batch) -> metrics` that the model's layers report.
         are_logits: Whether outputs are logits, in which case `output_metrics` also
             accepts log-probabilities.
+        may_vote: Whether it is known which outputs are classes, if any are.
     """
 
     predict: Callable[[Params, Batch], Any]
     output_metrics: Callable[[Any, Batch], Metrics]
     model_metrics: Callable[[Params, Batch], Metrics]
     are_logits: bool
+    may_vote: bool = False
+
+
+class BlockUse(NamedTuple):
+    """How a training loss uses the parameters under `blocks`.
+
+    Attributes:
+        obstacle: Why `configure_loop` cannot replace them, or "" if it can.
+        is_deep: Whether there are enough blocks for a loop.
+        late: Other layers that are read only after the blocks.
+        are_constants_equal: Whether blocks differ only in parameters and variables.
+    """
+
+    obstacle: str = "the model has no such list of modules"
+    is_deep: bool = False
+    late: tuple[str, ...] = ()
+    are_constants_equal: bool = True
 
 
 class OptimizerTraits(NamedTuple):
@@ -174,16 +205,16 @@ class Task(NamedTuple):
         export: Converts parameters to the pytree layout of the user-facing module.
         sharded_loss: Builds the per-device loss for model-parallel device groups. None
             if the model has no sharded implementation.
-        has_block_loop: Whether the training loss reads the parameters under `blocks`
-            only through `scan_blocks`, and honors `configure_loop`.
+        block_use: What the step may do with the model's blocks.
+        reads_all_tokens: Whether a sharded loss takes examples with all their tokens.
         optimizer_traits: What is known of `optimizer`, and what else it can do.
         pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
             the axes that pool batch statistics. If set, the parameters of the model's
             blocks are stacked.
         predictions: `measure` split into stages. None for a user-defined loss, unless
             the scheme has an ensemble and the loss only calls the model once.
-        routed_loss: Like `loss`, but mixture-of-experts layers route each group of
-            token positions separately. None for a user-defined loss.
+        routed_loss: The training loss of a mixture of experts on one device, with its
+            balance term. It takes `ROUTING_GROUPS`. None for any other model.
         weighted_loss: `(params, batch) -> Mean`, whose quotients add up to `loss`. None
             if the loss is a plain mean over examples.
         loss_and_aux: `(params, batch) -> (loss or Mean, auxiliary metrics)`. None if
@@ -225,7 +256,7 @@ class Task(NamedTuple):
     optimizer_traits: OptimizerTraits = OptimizerTraits()
     pipeline_parts: Callable[..., PipelineParts] | None = None
     predictions: Predictions | None = None
-    routed_loss: Callable[[Params, Batch, TokenGroups], jax.Array] | None = None
+    routed_loss: Callable[[Params, Batch], Any] | None = None
     weighted_loss: Callable[[Params, Batch], Mean] | None = None
     loss_and_aux: Callable[[Params, Batch], tuple[Any, dict[str, Any]]] | None = None
     logs_means: bool = False
@@ -238,10 +269,16 @@ class Task(NamedTuple):
     site_examples: tuple[int, ...] = ()
     variables: ModelVariables | None = None
     load_weights: Callable[[Params], Params] | None = None
-    has_block_loop: bool = False
+    block_use: BlockUse = BlockUse()
+    reads_all_tokens: bool = False
     exchanged: tuple[str, ...] | None = None
     tables: tuple[str, ...] = ()
     row_finder: Callable[..., Callable[[Any], dict[str, Any]]] | None = None
+
+    @property
+    def training_loss(self) -> Callable[[Params, Batch], Any]:
+        """The most informative form of a stateless model's loss on one device."""
+        return self.routed_loss or self.loss_and_aux or self.weighted_loss or self.loss
 
     @property
     def gathers_batch(self) -> bool:

@@ -12,6 +12,7 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.optax.traits import JOINS_LAYERS
 from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
+    Expert,
     Population,
     Rows,
     Sequence,
@@ -64,10 +65,7 @@ def _iter_optimizer_conflicts(scheme: Scheme) -> Iterator[Conflict]:
 
 def _iter_parameter_conflicts(scheme: Scheme) -> Iterator[Conflict]:
     model = scheme.model
-    if isinstance(model, Transformer) and model.dropout:
-        reason = "`dropout`: all blocks run one program, without random streams"
-        yield ("model", "dropout"), reason, f"remove it, or {_KEEP}"
-    elif model is not None and not isinstance(model, Transformer):
+    if model is not None and not isinstance(model, Transformer):
         yield ("model",), f"`{term_name(model)}`, which has no equal blocks", _KEEP
     for kind, why in _NOT_BY_LAYER.items():
         for phase, term in iter_phases(scheme, kind):
@@ -75,8 +73,8 @@ def _iter_parameter_conflicts(scheme: Scheme) -> Iterator[Conflict]:
                 yield phase.path, f"`{phase.name}` over `{phase.axis}`: {why}", _KEEP
     for clause in scheme.parallelism:
         strategy, path = clause.strategy, ("parallelism", clause.axis)
-        if not isinstance(strategy, Zero | Tensor | Sequence | Ensemble):
-            reason = f"`{term_name(strategy)}`: only separate, dense blocks take turns"
+        if not isinstance(strategy, Zero | Tensor | Sequence | Expert | Ensemble):
+            reason = f"`{term_name(strategy)}`: only separate blocks take turns"
             yield path, reason, _KEEP
         elif isinstance(strategy, Zero) and strategy != Zero(3, NoCompression()):
             reason = "this `zero`, which gathers or encodes all blocks at once"

@@ -88,7 +88,9 @@ def make_module_factory(
         module: nnx.Module
         match config:
             case Transformer() if experts is not None:
-                module = MixtureModule(config, experts, num_outputs, axes, remat=remat)
+                module = MixtureModule(
+                    config, experts, num_outputs, axes, remat=remat, separator=separator
+                )
             case Transformer():
                 module = TransformerModule(
                     config, num_outputs, axes, remat=remat, separator=separator

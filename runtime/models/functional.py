@@ -21,9 +21,15 @@ from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
-from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, Params
+from diamond.compiler.parallelism.model_axes import ModelAxes
+from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, BlockUse, Params
+from diamond.runtime.models.blocks import count_blocks
 from diamond.runtime.models.dim_names import read_dim_names
-from diamond.runtime.models.sharded_layers import adapt_tables, find_tables
+from diamond.runtime.models.sharded_layers import (
+    adapt_tables,
+    find_tables,
+    widen_layers,
+)
 from diamond.runtime.models.variables import (
     Path,
     VariableFunctions,
@@ -52,6 +58,10 @@ class FunctionalModule(NamedTuple):
         variables: Functions that thread the variables through training, or None if the
             module has no variables.
         tables: The `/`-joined path of each `nnx.Embed`'s parameter.
+        num_blocks: The length of its list of modules `blocks`, or 0.
+        block_use: What the step may do with them. `route_blocks` finds that out.
+        shard: Builds one device's part of the model. None if only XLA can shard it.
+        has_experts: Whether it routes tokens, and adds a balance term to the loss.
     """
 
     init: Callable[[jax.Array], Params]
@@ -62,6 +72,10 @@ class FunctionalModule(NamedTuple):
     cast_inputs: Callable[[Any], Any] = lambda x: x
     variables: VariableFunctions | None = None
     tables: tuple[str, ...] = ()
+    num_blocks: int = 0
+    block_use: BlockUse = BlockUse()
+    shard: Callable[[ModelAxes], Any] | None = None
+    has_experts: bool = False
 
     def apply(self, params: Params, *inputs: Any) -> Any:
         """Calls the module in evaluation mode."""
@@ -134,18 +148,9 @@ def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
     """
     if precision != "bf16":
         return model
-
-    variables = model.variables
-    if variables is not None:
-        # In training only the parameters are rounded, not the running statistics.
-        merge_unrounded = variables.merge
-        variables = variables._replace(
-            merge=lambda params, *rest: merge_unrounded(round_to_bf16(params), *rest)
-        )
     return model._replace(
         merge=lambda params: model.merge(round_to_bf16(params)),
         cast_inputs=round_to_bf16,
-        variables=variables,
     )
 
 
@@ -237,6 +242,7 @@ class _SplitModule(NamedTuple):
         constants: NNX state of the arrays outside any variable.
         statistic_paths: The variables that are `nnx.BatchNorm` running averages.
         table_paths: The parameters of `nnx.Embed` layers.
+        num_blocks: The length of `blocks`.
     """
 
     graph: Any
@@ -245,6 +251,7 @@ class _SplitModule(NamedTuple):
     constants: Any
     statistic_paths: frozenset[Path]
     table_paths: tuple[Path, ...]
+    num_blocks: int
 
 
 def _split_module(module: nnx.Module) -> _SplitModule:
@@ -263,6 +270,7 @@ def _split_module(module: nnx.Module) -> _SplitModule:
         constants,
         frozenset(statistic_paths),
         find_tables(module),
+        count_blocks(module),
     )
 
 
@@ -346,7 +354,7 @@ def _make_functional(
         leaves = {**initial_values, **flatten_mapping(export(params)), **values}
         state = unflatten_mapping(leaves)
         module = nnx.merge(template.graph, state, template.constants)
-        _widen_carries(module)
+        widen_layers(module)
         if template.table_paths:
             adapt_tables(module)
         return module
@@ -382,17 +390,8 @@ def _make_functional(
         dtypes=dtypes,
         variables=variable_fns if variables else None,
         tables=tuple("/".join(stringify_path(path)) for path in template.table_paths),
+        num_blocks=template.num_blocks,
     )
-
-
-def _widen_carries(module: nnx.Module) -> None:
-    """Gives recurrent cells a carry in fp64 if their parameters were widened to it."""
-    # Flax creates the first carry in `param_dtype`, and a scan must keep its type.
-    for _, cell in nnx.iter_graph(module):
-        if isinstance(cell, nnx.RNNCellBase) and hasattr(cell, "param_dtype"):
-            params = jax.tree.leaves(nnx.state(cell, nnx.Param))
-            if any(param.dtype == np.float64 for param in params):
-                cell.param_dtype = jnp.float64
 
 
 def _convert_to_dict(state: Any) -> Params:

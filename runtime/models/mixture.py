@@ -9,12 +9,11 @@ The `apply_with_*` functions let losses treat dense models and mixtures uniforml
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from flax import nnx
 
 from diamond.compiler.parallelism.expert import (
@@ -26,7 +25,7 @@ from diamond.compiler.parallelism.expert import (
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import EXPERT_DIM
-from diamond.compiler.step.task import Params, TokenGroups
+from diamond.compiler.step.task import Params
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.runtime.models.blocks import apply_blocks
@@ -36,6 +35,7 @@ from diamond.runtime.models.transformer import (
     BlockBase,
     EmbedAndHead,
     TransformerModule,
+    find_documents,
 )
 
 
@@ -113,9 +113,7 @@ class Mixture(nnx.Module):
         stats = RoutingStats(compute_balance_loss(probabilities, choices), dropped)
         return y.reshape(x.shape), stats
 
-    def route_groups(
-        self, x: jax.Array, groups: TokenGroups
-    ) -> tuple[jax.Array, RoutingStats]:
+    def route_groups(self, x: jax.Array, groups: Any) -> tuple[jax.Array, RoutingStats]:
         """Like `__call__`, but routes each group of token positions separately.
 
         This reproduces sequence parallelism, in which every device routes only its
@@ -123,12 +121,12 @@ class Mixture(nnx.Module):
 
         Args:
             x: Activations, `[examples, tokens, width]`.
-            groups: A partition of the token positions into groups of equal size.
+            groups: A partition of the token positions, `[groups, n]`.
         """
-        results = [self(x[:, np.array(positions)]) for positions in groups]
+        results = [self(x[:, jnp.asarray(positions)]) for positions in groups]
         outputs, all_stats = zip(*results, strict=True)
         # The inverse permutation restores the original token order.
-        order = np.argsort(np.concatenate(groups))
+        order = jnp.argsort(jnp.asarray(groups).ravel())
         return jnp.concatenate(outputs, axis=1)[:, order], _average_stats(all_stats)
 
     def _dispatch_and_combine(
@@ -174,13 +172,13 @@ class MixtureBlock(BlockBase):
         self.mlp = Mixture(config, routing, axes)
 
     def __call__(
-        self, x: jax.Array, groups: TokenGroups | None = None
+        self, x: jax.Array, document_ids: jax.Array | None = None, groups: Any = None
     ) -> tuple[jax.Array, RoutingStats]:
         """Returns the output, shaped like `x`, and the block's routing statistics."""
-        x = self.attend(x)
+        x = self.attend(x, document_ids)
         y = self.mlp_norm(x)
-        y, stats = self.mlp.route_groups(y, groups) if groups else self.mlp(y)
-        return x + y, stats
+        y, stats = self.mlp(y) if groups is None else self.mlp.route_groups(y, groups)
+        return x + self.apply_dropout(y), stats
 
 
 class MixtureModule(EmbedAndHead):
@@ -192,6 +190,7 @@ class MixtureModule(EmbedAndHead):
         vocab_size: Global vocabulary size.
         axes: Device groups that shard the layers.
         remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
+        separator: If set, an end-of-document token that attention does not cross.
     """
 
     def __init__(
@@ -202,8 +201,9 @@ class MixtureModule(EmbedAndHead):
         axes: ModelAxes = UNSHARDED,
         *,
         remat: str = "none",
+        separator: int | None = None,
     ) -> None:
-        super().__init__(config, vocab_size, axes)
+        super().__init__(config, vocab_size, axes, separator=separator)
         self.remat = remat
         self.routing = routing
         blocks = (MixtureBlock(config, routing, axes) for _ in range(config.layers))
@@ -215,61 +215,51 @@ class MixtureModule(EmbedAndHead):
         return self.compute_logits(features)
 
     def apply_with_routing(
-        self,
-        tokens: jax.Array,
-        groups: TokenGroups | None = None,
-        *,
-        may_loop: bool = False,
+        self, tokens: jax.Array, groups: Any = None
     ) -> tuple[jax.Array, RoutingStats]:
         """Returns the last block's output and the layers' mean routing statistics.
 
         Args:
             tokens: Token ids, `[examples, tokens]`.
             groups: See `Mixture.route_groups`. None routes all tokens together.
-            may_loop: See `apply_blocks`.
         """
         x = self.embed_tokens(tokens)
-        x, stats = apply_blocks(self, lambda block, x: block(x, groups), x, may_loop)
-        return x, jax.tree.map(lambda values: jnp.mean(values, axis=0), stats)
+        document_ids = find_documents(tokens, self.separator, self.sequence_group)
 
+        def append(past: jax.Array, new: jax.Array) -> jax.Array:
+            return jnp.column_stack([past[:, 1:], jnp.broadcast_to(new, len(past))])
 
-def call_model(module: Any, x: Any, may_factor: bool) -> Any:
-    """Returns `module(x)`, or with `may_factor` a dense transformer's `Logits`."""
-    if type(module) is not TransformerModule:
-        return module(x)
-    apply_head = module.factor_logits if may_factor else module.compute_logits
-    return apply_head(module.compute_features(x, may_loop=True))
+        def call(block: Any, carry: Any) -> Any:
+            y, stats = block(carry[0], document_ids, groups)
+            return y, jax.tree.map(append, carry[1], stats)
+
+        # Each block's statistics travel on with the activations, `[examples, layers]`.
+        blank = widen_to_fp32(jnp.zeros((len(x), len(self.blocks)), x.dtype))
+        carry = x, RoutingStats(blank, blank)
+        x, stats = apply_blocks(self, self.blocks, call, carry, self.remat)
+        return x, RoutingStats(stats.imbalance[0].mean(), stats.dropped.mean(axis=1))
 
 
 def apply_with_penalty(
-    model: FunctionalModule,
-    params: Params,
-    x: jax.Array,
-    groups: TokenGroups | None = None,
-    *,
-    may_factor: bool = False,
+    module: Any,
+    x: Any,
+    groups: Any = None,
+    apply_head: Callable[[Any, jax.Array], Any] = EmbedAndHead.compute_logits,
 ) -> tuple[Any, jax.Array | None]:
-    """Applies a model and returns its outputs and auxiliary loss.
+    """Returns any module's outputs, and a mixture's weighted balance loss or None.
 
     Args:
-        model: A functionalized module.
-        params: Parameters of `model`.
+        module: The model.
         x: A batch of inputs.
-        groups: Token positions to route separately (see `Mixture.route_groups`), or
-            None to route all tokens together.
-        may_factor: Whether the caller accepts `FactoredLogits` for long sequences.
-
-    Returns:
-        The outputs, and the weighted load-balancing loss to add to the mean loss. The
-        latter is None unless the model is a mixture of experts.
+        groups: See `Mixture.route_groups`. None routes all tokens together.
+        apply_head: Maps a built-in transformer and its features to its outputs.
     """
-    module = model.merge(params)
-    x = model.cast_inputs(x)
+    if type(module) is TransformerModule:
+        return apply_head(module, module.compute_features(x)), None
     if not isinstance(module, MixtureModule):
-        return call_model(module, x, may_factor), None
-    features, stats = module.apply_with_routing(x, groups, may_loop=True)
-    apply_head = module.factor_logits if may_factor else module.compute_logits
-    return apply_head(features), module.routing.balance * stats.imbalance
+        return module(x), None
+    features, stats = module.apply_with_routing(x, groups)
+    return apply_head(module, features), module.routing.balance * stats.imbalance
 
 
 def apply_with_metrics(
@@ -278,19 +268,17 @@ def apply_with_metrics(
     """Applies a model for evaluation and returns its outputs and per-example metrics.
 
     A mixture of experts reports `dropped`, the fraction of routing choices that
-    exceeded expert capacity. Other models report no metrics. The arguments are those of
-    `apply_with_penalty`.
+    exceeded expert capacity. Other models report no metrics. With `may_factor`, a long
+    sequence gives `FactoredLogits`.
     """
     module = model.merge(params)
     x = model.cast_inputs(x)
+    head = EmbedAndHead.factor_logits if may_factor else EmbedAndHead.compute_logits
     if not isinstance(module, MixtureModule):
-        return call_model(module, x, may_factor), {}
+        return apply_with_penalty(module, x, None, head)[0], {}
     # Route examples separately, so that results do not depend on the rest of the batch.
-    features, stats = jax.vmap(
-        lambda row: module.apply_with_routing(row[None], may_loop=True)
-    )(x)
-    apply_head = module.factor_logits if may_factor else module.compute_logits
-    return apply_head(features[:, 0]), {"dropped": stats.dropped[:, 0]}
+    features, stats = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
+    return head(module, features[:, 0]), {"dropped": stats.dropped[:, 0]}
 
 
 def _average_stats(all_stats: Sequence[RoutingStats]) -> RoutingStats:

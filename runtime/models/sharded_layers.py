@@ -120,6 +120,20 @@ class _PooledBatchNorm(nnx.BatchNorm):
         return normed.astype(x.dtype)
 
 
+def widen_layers(module: nnx.Module) -> None:
+    """Makes the layers that remember a dtype follow parameters widened to fp64."""
+    if not jax.config.read("jax_enable_x64"):
+        return
+    for _, layer in nnx.iter_graph(module):
+        if isinstance(layer, nnx.RNNCellBase | nnx.Embed):
+            params = jax.tree.leaves(nnx.state(layer, nnx.Param))
+            # An `nnx.Embed` rounds its rows to `dtype`. A cell creates its first carry
+            # in `param_dtype`, and a scan must keep that type.
+            name = "dtype" if isinstance(layer, nnx.Embed) else "param_dtype"
+            if hasattr(layer, name) and any(p.dtype == jnp.float64 for p in params):
+                setattr(layer, name, jnp.float64)
+
+
 def find_tables(module: nnx.Module) -> tuple[tuple[Any, ...], ...]:
     """Returns the paths of the parameters of a module's `nnx.Embed` layers."""
     nodes = list(nnx.iter_graph(module))
@@ -161,8 +175,13 @@ def _insert_class(cls: type, override: type) -> type:
     A user's subclass thus keeps its `__call__`, and reaches `override` by `super()`.
     """
     bases = (override,) if issubclass(override, cls) else (cls, override)
+    return derive_class(cls, bases, {})
+
+
+def derive_class(cls: type, bases: tuple[type, ...], members: dict[str, Any]) -> type:
+    """Returns a new class of modules with the name and the kind of `cls`."""
     # Flax's metaclass takes `pytree` from the class statement, not from the bases.
     is_pytree = getattr(cls, "_pytree__is_pytree", True)
     metaclass: Any = type(cls)
-    inserted: type = metaclass(cls.__name__, bases, {}, pytree=is_pytree)
+    inserted: type = metaclass(cls.__name__, bases, members, pytree=is_pytree)
     return inserted

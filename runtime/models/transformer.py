@@ -12,6 +12,7 @@ checkpoint keys.
 
 import functools
 import math
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -152,10 +153,11 @@ class TransformerBlock(BlockBase):
 class EmbedAndHead(nnx.Module):
     """The layers outside the blocks: embeddings, final norm and output head.
 
-    They form a separate module so that a pipeline can run them without the blocks.
     Full models extend this class, as checkpoints have these layers at the top level.
     Tensor parallelism shards the embedding and the logits by vocabulary.
     """
+
+    calls_apply_blocks = True
 
     def __init__(
         self,
@@ -212,6 +214,13 @@ class EmbedAndHead(nnx.Module):
             x = self.vocab_group.copy_to_group(x)
         return fp32_einsum("bte,ve->btv", x, self.embed[...])
 
+    def gather_logits(self, x: jax.Array) -> jax.Array:
+        """Like `compute_logits`, with the tokens and the vocabulary of all devices."""
+        if self.sequence_group is not None:  # The gradients are added in fp32.
+            x = self.sequence_group.gather_tokens(widen_to_fp32(x)).astype(x.dtype)
+        logits, group = self.compute_logits(x), self.vocab_group
+        return logits if group is None else group.gather_from_group(logits.T).T
+
     def factor_logits(self, x: jax.Array) -> Logits:
         """Like `compute_logits`, but leaves a long sequence's product to the loss."""
         if not is_long(x.shape[1]):
@@ -255,13 +264,10 @@ class TransformerModule(EmbedAndHead):
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
         return self.compute_logits(self.compute_features(tokens))
 
-    def compute_features(
-        self, tokens: jax.Array, *, may_loop: bool = False
-    ) -> jax.Array:
-        """Returns the last block's output. See `apply_blocks` for `may_loop`."""
+    def compute_features(self, tokens: jax.Array) -> Any:
+        """Returns the last block's output."""
         x = self.embed_tokens(tokens)
         document_ids = find_documents(tokens, self.separator, self.sequence_group)
-        x, _ = apply_blocks(
-            self, lambda block, x: (block(x, document_ids), None), x, may_loop
+        return apply_blocks(
+            self, self.blocks, lambda block, x: block(x, document_ids), x, self.remat
         )
-        return x

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_INDICES, TokenGroups
+from diamond.compiler.step.task import EXAMPLE_INDICES, ROUTING_GROUPS
 from diamond.dsl.vocabulary import (
     Expert,
     NoCompression,
@@ -83,7 +83,8 @@ def count_batch_parts(scheme: Scheme, has_variables: bool) -> int:
     """
     if find_strategy(scheme, Expert) is not None:
         # Tokens compete for expert capacity within one microbatch of one device.
-        return count_devices(scheme, Expert, Zero) * len(order_microbatches(scheme))
+        num_microbatches = 1 if has_variables else len(order_microbatches(scheme))
+        return count_devices(scheme, Expert, Zero) * num_microbatches
     zero = find_strategy(scheme, Zero)
     is_compressed = zero is not None and zero.compression != NoCompression()
     return count_devices(scheme, Zero, Rows) if is_compressed or has_variables else 1
@@ -112,32 +113,28 @@ def order_microbatches(scheme: Scheme) -> list[int]:
     return order.ravel().tolist()
 
 
-def find_routing_groups(scheme: Scheme, batch: Batch) -> TokenGroups | None:
-    """Returns the token positions that each sequence-parallel device routes together.
+def add_routing_groups(scheme: Scheme, batch: Batch) -> Batch:
+    """Adds the token positions that each sequence-parallel device routes together.
 
     Args:
         scheme: The user's declaration of the mesh and its parallelism strategies.
         batch: Arrays of shape `[examples, tokens]`.
 
-    Returns:
-        One tuple of positions per device, or None unless the scheme combines expert and
-        sequence parallelism.
-
     Example:
         >>> from diamond.dsl.vocabulary import Axis, Parallel
         >>> terms = Parallel(Expert(), "a"), Parallel(Sequence("ring"), "b")
         >>> scheme = Scheme("s", mesh=(Axis("a", 2), Axis("b", 2)), parallelism=terms)
-        >>> find_routing_groups(scheme, {"x": np.zeros((4, 8))})
-        ((0, 1, 6, 7), (2, 3, 4, 5))
+        >>> add_routing_groups(scheme, {"x": np.zeros((1, 8))})[ROUTING_GROUPS].tolist()
+        [[[0, 1, 6, 7], [2, 3, 4, 5]]]
     """
     sequence = find_strategy(scheme, Sequence)
     num_devices = count_devices(scheme, Sequence)
     if sequence is None or num_devices == 1 or find_strategy(scheme, Expert) is None:
-        return None
-    num_tokens = np.shape(next(iter(batch.values())))[1]
-    positions = np.arange(num_tokens)
-    if sequence.method != "ring":
-        return tuple(map(tuple, positions.reshape(num_devices, -1).tolist()))
-    # Ring attention balances causal work: device k holds chunks k and 2N - 1 - k.
-    chunks = positions.reshape(2 * num_devices, -1).tolist()
-    return tuple((*chunks[k], *chunks[-1 - k]) for k in range(num_devices))
+        return batch
+    positions = np.arange(np.shape(batch["x"])[1])
+    groups = positions.reshape(num_devices, -1)
+    if sequence.method == "ring":
+        # Ring attention balances causal work: device k holds chunks k and 2N - 1 - k.
+        chunks = positions.reshape(2 * num_devices, -1)
+        groups = np.array([(*chunks[k], *chunks[-1 - k]) for k in range(num_devices)])
+    return {**batch, ROUTING_GROUPS: np.stack([groups] * count_examples(batch))}

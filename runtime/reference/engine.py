@@ -335,6 +335,8 @@ class ReferenceEngine:
             shards = weighted_loss.add_loss_scales(
                 self.task, self.axes, trees[0], shards, num_parts * len(order)
             )
+        if self.task.routed_loss is not None:
+            shards = [batches.add_routing_groups(self.scheme, x) for x in shards]
         parts = [batches.split_batch(shard, num_parts) for shard in shards]
         if state.variables:
             results, variables = differentiate_jointly(
@@ -358,15 +360,8 @@ class ReferenceEngine:
 
     def _differentiate_part(self, params: Tree, part: Batch) -> tuple[Array, Vector]:
         """Differentiates a stateless model."""
-        task, groups = self.task, batches.find_routing_groups(self.scheme, part)
-        if task.weighted_loss is not None:
-            scalar_loss = weighted_loss.make_scalar_loss(task.weighted_loss)
-            grad_fn = jax_ops.jit_value_and_grad(scalar_loss)
-        elif groups is not None:
-            grad_fn = jax_ops.jit_value_and_grad(task.routed_loss, groups)
-        else:
-            grad_fn = jax_ops.jit_value_and_grad(task.loss)
-        loss, grad = grad_fn(params, part)
+        scalar_loss = weighted_loss.make_scalar_loss(self.task.training_loss)
+        loss, grad = jax_ops.jit_value_and_grad(scalar_loss)(params, part)
         return np.asarray(loss), flatten(grad)
 
     def _compute_aux_metrics(

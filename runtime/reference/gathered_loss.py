@@ -58,7 +58,7 @@ def _gather_examples(x: jax.Array) -> jax.Array:
 
 def _make_dummy_variables(task: Task) -> ModelVariables:
     """Wraps a stateless model so that the engine differentiates its members jointly."""
-    stateless_loss = task.loss_and_aux or task.weighted_loss or task.loss
+    stateless_loss = task.training_loss
 
     def loss(params: Any, variables: Any, batch: Any) -> tuple[Any, Any]:
         # The engine adds example indices for dropout, which this loss does not expect.

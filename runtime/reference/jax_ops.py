@@ -24,14 +24,9 @@ def cached_jit(function: Function) -> Function:
 
 
 @functools.lru_cache(maxsize=32)
-def jit_value_and_grad(loss: Function, *static_args: Any) -> Function:
-    """Returns a jitted `(params, batch) -> (loss, grads)`.
-
-    Args:
-        loss: Scalar function, called as `loss(params, batch, *static_args)`.
-        static_args: Hashable constants. Each distinct value compiles separately.
-    """
-    return jax.jit(jax.value_and_grad(lambda *args: loss(*args, *static_args)))
+def jit_value_and_grad(loss: Function) -> Function:
+    """Returns a jitted `(params, batch) -> (loss, grads)`."""
+    return jax.jit(jax.value_and_grad(loss))
 
 
 @functools.lru_cache(maxsize=32)

@@ -18,7 +18,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.task import Mean, Task, split_aux
+from diamond.compiler.step.task import PENALTY, Mean, Task, split_aux
 from diamond.runtime.reference.batches import Batch, count_examples
 from diamond.runtime.reference.timeline import ReplicaAxis
 from diamond.runtime.reference.vectors import Array, Tree
@@ -67,16 +67,17 @@ def normalize(loss: Callable[[Batch], Any], batch: Batch) -> tuple[jax.Array, An
     """Returns a scalar loss and the second result of `loss(batch)`, whichever it is."""
     examples = {name: x for name, x in batch.items() if name != SCALES}
     output, rest = loss(examples)
-    value, _ = split_aux(output)
+    value, aux = split_aux(output)
     if isinstance(value, Mean):
         value = (value.sum * batch[SCALES][0].astype(value.sum.dtype)).sum()
+        value += aux.get(PENALTY, 0)
     return value, rest
 
 
 # Both are cached because `jit` recompiles for every new function object.
 @functools.lru_cache(maxsize=32)
 def make_scalar_loss(loss: Callable[..., Mean]) -> Callable[..., jax.Array]:
-    """Wraps a stateless weighted loss for batches from `add_loss_scales`."""
+    """Wraps a stateless loss, also for batches from `add_loss_scales`."""
     return lambda params, batch: normalize(lambda b: (loss(params, b), None), batch)[0]
 
 

@@ -26,11 +26,12 @@ from diamond.compiler.step.task import (
     EXAMPLE_INDICES,
     PREDICTED,
     Batch,
+    BatchShapes,
     ModelVariables,
     Params,
     Predictions,
     Task,
-    TokenGroups,
+    split_aux,
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.dsl.vocabulary.losses import CrossEntropy
@@ -39,14 +40,12 @@ from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.models.factored_logits import FactoredLogits
 from diamond.runtime.models.functional import with_precision
-from diamond.runtime.models.mixture import apply_with_metrics, apply_with_penalty
+from diamond.runtime.models.mixture import apply_with_metrics
+from diamond.runtime.tasks.block_use import route_blocks
 from diamond.runtime.tasks.losses import (
-    ExampleLosses,
     LossFn,
     apply_example_weights,
     make_example_losses,
-    make_model_loss,
-    reduce_losses,
 )
 from diamond.runtime.tasks.metrics import (
     check_metrics,
@@ -56,6 +55,7 @@ from diamond.runtime.tasks.metrics import (
     measure_log_loss,
     report_means,
 )
+from diamond.runtime.tasks.objective import Objective
 from diamond.runtime.tasks.precision import (
     check_dtypes,
     loss_in_bf16,
@@ -66,79 +66,69 @@ from diamond.runtime.tasks.precision import (
 from diamond.runtime.tasks.task_optimizer import make_optimizer
 from diamond.runtime.tasks.user_measure import measure_values, report_values
 
-# Returns one device's shard of a model that is split over mesh axes, and its loss.
-ShardFactory = Callable[[ModelAxes], tuple[FunctionalModule, LossFn]]
-
 
 def build_task(
     train: Train,
     model: FunctionalModule,
-    loss: LossFn | None = None,
+    objective: Objective,
     optimizer: optax.GradientTransformation | None = None,
     num_stacked: int = 0,
-    make_shard: ShardFactory | None = None,
     inputs: Template = "x",
+    shapes: BatchShapes | None = None,
 ) -> Task:
     """Builds the task that trains a model.
 
     Args:
         train: Training settings: loss, optimizer, precision, metrics and step count.
         model: The unsharded model as pure functions.
-        loss: A function `(model, batch) -> loss` that overrides `train.loss`.
+        objective: The scheme's loss or the user's.
         optimizer: An optax transformation that overrides `train.optimizer`.
         num_stacked: Number of blocks whose parameters are stacked along a leading dim
             for pipelining, or 0 if they are not stacked.
-        make_shard: Builds one device's shard of the model, for `add_model_variables`.
-            None if every device runs the full model.
         inputs: The arrays of a batch that the scheme's loss passes to the model.
+        shapes: Those of a batch, to trace what is done with the model's blocks.
 
     Raises:
         ValueError: If the optimizer or precision is incompatible with the parameters.
     """
     tx, traits = make_optimizer(train, model, optimizer, num_stacked)
     check_dtypes(model, train.precision)
-    if loss is None:
-        task = _build_with_scheme_loss(train, model, tx, inputs)
+    merge = model.merge  # Users get the module as they wrote it.
+    model = route_blocks(model, objective, train, shapes)
+    make_loss = functools.partial(_make_training_loss, model, objective)
+    if objective.accepts_shards:
+        task = _build_with_scheme_loss(train, model, make_loss(UNSHARDED), tx, inputs)
+        merge = with_precision(model._replace(merge=merge), train.precision).merge
     else:
-        task = _build_with_user_loss(train, model, loss, tx)
-    if train.precision == "fp64":
-        task = task._replace(init=widen_init(task.init))
-    task = add_model_variables(task, train, model, loss, make_shard, inputs)
+        task = _build_with_user_loss(train, model, objective.loss(UNSHARDED), tx)
     return task._replace(
-        tables=model.tables, row_finder=make_task_finder, optimizer_traits=traits
+        init=widen_init(task.init) if train.precision == "fp64" else task.init,
+        module=merge,
+        sharded_loss=make_loss if model.shard else None,
+        routed_loss=make_loss(UNSHARDED) if model.has_experts else None,
+        reads_all_tokens=not objective.accepts_shards,
+        variables=_describe_variables(train, model, objective),
+        block_use=model.block_use,
+        tables=model.tables,
+        row_finder=make_task_finder,
+        optimizer_traits=traits,
     )
 
 
-def make_mean_loss(
-    model: FunctionalModule,
-    example_losses: ExampleLosses,
-    train: Train,
-    inputs: Template = "x",
-) -> Callable[..., Any]:
-    """Returns the training loss `(params, batch, groups=None) -> scalar or Mean`.
+def _select_shard(model: FunctionalModule, axes: ModelAxes) -> FunctionalModule:
+    return model.shard(axes) if model.shard and axes != UNSHARDED else model
 
-    The result includes any auxiliary loss of the model, such as the load-balancing
-    penalty of a mixture of experts. `groups` lists token positions that are routed to
-    experts together.
-    """
-    model = with_precision(model, train.precision)
-    casts = make_precision_casts(train.precision, is_user_loss=False)
-    may_factor = isinstance(train.loss, CrossEntropy)
 
-    def loss(
-        params: Params, batch: Batch, groups: TokenGroups | None = None
-    ) -> jax.Array | Mean:
-        batch = casts.batch(batch)
-        x = unflatten_batch(inputs, batch)
-        outputs, penalty = apply_with_penalty(
-            model, params, x, groups, may_factor=may_factor
-        )
-        losses = example_losses(outputs, batch["y"])
-        mean = reduce_losses(apply_example_weights(losses, batch))
-        if penalty is None:
-            return mean
-        assert not isinstance(mean, Mean), "experts take no weighted loss"
-        return mean + penalty.astype(mean.dtype)
+def _make_training_loss(
+    model: FunctionalModule, objective: Objective, axes: ModelAxes
+) -> Callable[[Params, Batch], Any]:
+    """Returns one device's loss as a function of its parameter shards."""
+    shard, casts = _select_shard(model, axes), objective.casts
+
+    def loss(params: Params, batch: Batch) -> Any:
+        module = shard.merge(casts.params(params))
+        value = objective.compute(module, casts.batch(batch), axes)
+        return jax.tree.map(casts.loss, value)
 
     return loss
 
@@ -146,12 +136,12 @@ def make_mean_loss(
 def _build_with_scheme_loss(
     train: Train,
     model: FunctionalModule,
+    loss: Callable[[Params, Batch], Any],
     optimizer: optax.GradientTransformation,
     inputs: Template,
 ) -> Task:
     check_metrics(train)
     example_losses = make_example_losses(train.loss)
-    loss = make_mean_loss(model, example_losses, train, inputs)
     model = with_precision(model, train.precision)
     casts = make_precision_casts(train.precision, is_user_loss=False)
     are_logits = isinstance(train.loss, CrossEntropy)
@@ -199,15 +189,15 @@ def _build_with_scheme_loss(
 
     task = Task(
         init=model.init,
-        loss=loss,
+        loss=lambda params, batch: split_aux(loss(params, batch))[0],
         measure=measure,
         report=functools.partial(report_means, train.loss),
         optimizer=optimizer,
         dims=model.dims,
-        module=model.merge,
         export=model.export,
-        predictions=Predictions(predict, output_metrics, model_metrics, are_logits),
-        routed_loss=loss,
+        predictions=Predictions(
+            predict, output_metrics, model_metrics, are_logits, may_vote=True
+        ),
         score=score if train.metrics else None,
         scored_names=tuple(map(format_metric_name, train.metrics)),
     )
@@ -241,45 +231,23 @@ def _build_with_user_loss(
         report=report_values,
         optimizer=optimizer,
         dims=model.dims,
-        module=model.merge,
         export=model.export,
     )
 
 
-def add_model_variables(
-    task: Task,
-    train: Train,
-    model: FunctionalModule,
-    user_loss: LossFn | None,
-    make_shard: ShardFactory | None,
-    inputs: Template,
-) -> Task:
-    """Sets `task.variables`, if the model has variables other than parameters.
-
-    Args:
-        task: The stateless functions of the model.
-        train: Training settings, including the precision and whether batch statistics
-            are synchronized between replicas.
-        model: The unsharded model as pure functions.
-        user_loss: Override of `train.loss`, or None.
-        make_shard: Builds one device's shard of the model and its loss. If None, every
-            device runs `model`.
-        inputs: The arrays of a batch that the scheme's loss passes to the model.
-    """
-    full_fns = model.variables
+def _describe_variables(
+    train: Train, model: FunctionalModule, objective: Objective
+) -> ModelVariables | None:
+    """Returns `Task.variables`, if the model has variables other than parameters."""
+    full_fns, casts = model.variables, objective.casts
     if full_fns is None:
-        return task
-    casts = make_precision_casts(train.precision, is_user_loss=user_loss is not None)
-    full_loss = (
-        make_model_loss(train, inputs=inputs) if user_loss is None else user_loss
-    )
+        return None
 
     def make_loss(
         statistics_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
     ) -> Callable[[Params, Params, Batch], Any]:
         """Builds the stateful loss. It pools statistics over `statistics_axes`."""
-        shard, loss = make_shard(axes) if make_shard else (model, full_loss)
-        shard_fns = shard.variables
+        shard_fns = _select_shard(model, axes).variables
         assert shard_fns is not None
 
         def training_loss(params: Params, variables: Params, batch: Batch) -> Any:
@@ -291,18 +259,16 @@ def add_model_variables(
             module = shard_fns.merge(
                 casts.params(params), variables, example_indices, statistics_axes
             )
-            value = loss(module, casts.batch(examples))
+            value = objective.compute(module, casts.batch(examples), axes)
             # The value may be a pytree: a `Mean`, or a pair (loss, aux).
             return jax.tree.map(casts.loss, value), shard_fns.read(module, variables)
 
         return training_loss
 
-    return task._replace(
-        variables=ModelVariables(
-            widen_init(full_fns.init) if train.precision == "fp64" else full_fns.init,
-            make_loss,
-            full_fns.start_next_step,
-            full_fns.are_statistics,
-            has_local_statistics=train.statistics == "own",
-        )
+    return ModelVariables(
+        widen_init(full_fns.init) if train.precision == "fp64" else full_fns.init,
+        make_loss,
+        full_fns.start_next_step,
+        full_fns.are_statistics,
+        has_local_statistics=train.statistics == "own",
     )

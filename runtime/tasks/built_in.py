@@ -7,7 +7,8 @@ shard, so their tasks carry an extra function for model parallelism: `sharded_lo
 """
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,23 +21,35 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
     order_stacked_blocks,
 )
-from diamond.compiler.step.task import Batch, Params, Task
+from diamond.compiler.step.task import (
+    BatchShapes,
+    BlockUse,
+    Task,
+)
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.losses import has_numeric_targets
 from diamond.dsl.vocabulary.models import Clicks, Lora, Model, Transformer
-from diamond.dsl.vocabulary.parallelism import Expert, Pipeline
+from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginData
-from diamond.dsl.vocabulary.roles import iter_active_strategies
+from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.user_datasets import flatten_dataset
-from diamond.runtime.models import FunctionalModule, functionalize, make_module_factory
-from diamond.runtime.models.stacked import make_transformer_parts, with_stacked_blocks
-from diamond.runtime.tasks.build_task import build_task, make_mean_loss
-from diamond.runtime.tasks.losses import LossFn, make_example_losses, make_model_loss
+from diamond.runtime.models import (
+    FunctionalModule,
+    ModuleFactory,
+    functionalize,
+    make_module_factory,
+)
+from diamond.runtime.models.stacked import with_stacked_blocks
+from diamond.runtime.tasks.build_task import build_task
+from diamond.runtime.tasks.losses import LossFn
+from diamond.runtime.tasks.objective import make_objective
+from diamond.runtime.tasks.pipeline_checks import check_loss_of_outputs
 from diamond.runtime.tasks.targets import are_tokens, count_outputs
+from diamond.runtime.tasks.transformer_stages import make_transformer_parts
 
 # JAX caches traces and executables by function identity. Caching models and tasks lets
 # schemes that train the same model, e.g. in a comparison, share that work.
@@ -119,9 +132,6 @@ def make_built_in_task(
         else 0,
         has_x64=jax.config.read("jax_enable_x64"),
     )
-    # User-defined functions may close over mutable state, so they bypass the cache.
-    if loss is not None:  # a user-defined loss always sees the unsharded model
-        return build_task(train, _build_shard(spec, UNSHARDED), loss, optimizer)
     block_order = None
     if pipeline := next(iter_active_strategies(scheme, Pipeline), None):
         axis, strategy = pipeline
@@ -133,14 +143,24 @@ def make_built_in_task(
                 f"{strategy.chunks} equal chunks each"
             )
         block_order = order_stacked_blocks(model.layers, axis.size, strategy.chunks)
-    build = _build_cached if optimizer is None else _build_model_task
-    return build(spec, train, block_order, optimizer)
+    # User-defined functions may close over mutable state, so they bypass the cache.
+    if loss is None:
+        build = _build_cached if optimizer is None else _build_model_task
+        return build(spec, train, block_order, optimizer)
+    splits = [
+        *iter_active_strategies(scheme, Pipeline),
+        *iter_active_strategies(scheme, Sequence),
+        *iter_strategies(scheme, Expert),
+    ]
+    for split in splits:
+        check_loss_of_outputs(_build_shard(spec, UNSHARDED), loss, shapes, *split)
+    task = _build_model_task(spec, train, block_order, optimizer, loss, shapes)
+    # Under `tensor` alone XLA shards the model, so that the loss may read all of it.
+    return task if splits else task._replace(sharded_loss=None)
 
 
-@functools.lru_cache(maxsize=CACHE_SIZE)
-def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
-    """Builds the part of the model that one device computes when split over `axes`."""
-    factory = make_module_factory(
+def _make_factory(spec: _ModelSpec, axes: ModelAxes) -> ModuleFactory:
+    return make_module_factory(
         spec.model,
         spec.input_shape,
         spec.num_outputs,
@@ -152,7 +172,12 @@ def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
         adapt=spec.adapt,
         num_categories=spec.num_categories,
     )
-    return functionalize(factory)
+
+
+@functools.lru_cache(maxsize=CACHE_SIZE)
+def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
+    """Builds the part of the model that one device computes when split over `axes`."""
+    return functionalize(_make_factory(spec, axes))
 
 
 def _build_model_task(
@@ -160,40 +185,34 @@ def _build_model_task(
     train: Train,
     block_order: tuple[int, ...] | None,
     optimizer: optax.GradientTransformation | None,
+    loss: LossFn | None = None,
+    shapes: BatchShapes | None = None,
 ) -> Task:
     """Builds the task. `block_order` is None unless the model is pipelined."""
-    model, num_outputs = spec.model, spec.num_outputs
-    full_model = _build_shard(spec, UNSHARDED)
-    if block_order is not None:
-        assert isinstance(model, Transformer)
+    config, experts = spec.model, spec.experts
+    objective = make_objective(train, loss, num_outputs=spec.num_outputs)
+    model = _build_shard(spec, UNSHARDED)._replace(has_experts=experts is not None)
+    if block_order is None:
+        model = model._replace(shard=functools.partial(_build_shard, spec))
+        if not isinstance(config, Transformer):
+            model = model._replace(num_blocks=0)
+        elif loss is None:  # What a trace would find is known.
+            use = BlockUse("", is_looped(config.layers, train.remat), ("head",))
+            model = model._replace(block_use=use)
+        return build_task(train, model, objective, optimizer, shapes=shapes)
+    assert isinstance(config, Transformer)
+    # The pipeline sums the blocks' terms, and the balance loss is a mean over layers.
+    balance = experts.balance / config.layers if experts else None
 
-        def pipeline_parts(
-            axes: ModelAxes, statistics_axes: tuple[str, ...] = ()
-        ) -> PipelineParts:
-            losses = make_example_losses(train.loss, num_outputs, axes.tensor)
-            return make_transformer_parts(
-                model, num_outputs, losses, train, axes, spec.experts, statistics_axes
-            )
+    def pipeline_parts(axes: ModelAxes, pooled: tuple[str, ...] = ()) -> PipelineParts:
+        factory = _make_factory(spec._replace(model=replace(config, layers=1)), axes)
+        return make_transformer_parts(
+            factory, objective, train.remat, spec.separator, balance, axes, pooled
+        )
 
-        stacked = with_stacked_blocks(full_model, block_order)
-        task = build_task(train, stacked, None, optimizer, num_stacked=model.layers)
-        return task._replace(pipeline_parts=pipeline_parts)
-
-    def sharded_loss(axes: ModelAxes) -> Callable[[Params, Batch], jax.Array]:
-        """Returns one device's loss as a function of its parameter shards."""
-        losses = make_example_losses(train.loss, num_outputs, axes.tensor)
-        return make_mean_loss(_build_shard(spec, axes), losses, train)
-
-    def make_shard(axes: ModelAxes) -> tuple[FunctionalModule, LossFn]:
-        """Like `sharded_loss`, but for training with dropout or batch statistics."""
-        shard = _build_shard(spec, axes)
-        return shard, make_model_loss(train, num_outputs, axes.tensor)
-
-    task = build_task(train, full_model, None, optimizer, make_shard=make_shard)
-    has_block_loop = isinstance(model, Transformer) and is_looped(
-        model.layers, train.remat
-    )
-    return task._replace(sharded_loss=sharded_loss, has_block_loop=has_block_loop)
+    stacked = with_stacked_blocks(model, block_order)
+    task = build_task(train, stacked, objective, optimizer, config.layers)
+    return task._replace(pipeline_parts=pipeline_parts)
 
 
 _build_cached = functools.lru_cache(maxsize=CACHE_SIZE)(_build_model_task)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
+import jax
 from jax.extend.core import get_opaque_trace_state
 
 from diamond.compiler.step.task import Batch
@@ -39,21 +40,34 @@ class _ModelCalled(Exception):
     call: ModelCall
 
 
+@jax.tree_util.register_pytree_node_class
 class ModelProbe:
-    """A fake model that permits one call and no access to public attributes."""
+    """A fake model that permits calls, by default one, and nothing else."""
 
-    __slots__ = ("_num_calls", "_on_call")
+    __slots__ = ("_level", "_may_repeat", "_num_calls", "_on_call")
 
-    def __init__(self, on_call: Callable[[ModelCall], Any]) -> None:
-        self._on_call = on_call
+    def __init__(
+        self, on_call: Callable[[ModelCall], Any], may_repeat: bool = False
+    ) -> None:
+        self._on_call, self._may_repeat = on_call, may_repeat
         self._num_calls = 0
+        self._level = get_opaque_trace_state(convention="nnx")
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Forwards the first call to `on_call` and rejects any further call."""
+        """Forwards the call to `on_call`."""
         self._num_calls += 1
-        if self._num_calls > 1:
+        if self._num_calls > 1 and not self._may_repeat:
             raise UnsupportedLossError("calls the model more than once")
+        # Capturing arguments inside `jax.vmap` or `jax.grad` would leak tracers.
+        if get_opaque_trace_state(convention="nnx") != self._level:
+            raise UnsupportedLossError("calls the model inside a JAX transformation")
         return self._on_call(ModelCall(args, kwargs))
+
+    def tree_flatten(self, *_: Any) -> NoReturn:
+        """Keeps `nnx.state` and `jax.tree` from finding no parameters in silence."""
+        raise UnsupportedLossError("reads the parameters of the model")
+
+    tree_unflatten = tree_flatten
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):  # Python and JAX look these up on any callable
@@ -73,12 +87,8 @@ def find_model_call(loss: LossFn, batch: Batch) -> ModelCall:
         >>> find_model_call(loss, {"x": 3.0}).args
         (6.0,)
     """
-    trace_state = get_opaque_trace_state(convention="nnx")
 
     def abort_loss(call: ModelCall) -> NoReturn:
-        # Capturing arguments inside `jax.vmap` or `jax.grad` would leak tracers.
-        if get_opaque_trace_state(convention="nnx") != trace_state:
-            raise UnsupportedLossError("calls the model inside a JAX transformation")
         raise _ModelCalled(call)
 
     try:

@@ -16,15 +16,12 @@ import jax.numpy as jnp
 import optax
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import round_to_bf16, widen_to_fp32
-from diamond.compiler.step.batch_tree import Template, unflatten_batch
+from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import Batch
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
-from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
 from diamond.runtime.models.factored_logits import FactoredLogits, Logits
-from diamond.runtime.models.mixture import call_model
 from diamond.runtime.tasks.targets import to_classes
 
 # A loss as users write it: (model, batch) -> scalar or `Mean`.
@@ -97,33 +94,6 @@ def _apply_cross_entropy(
     weighted = jnp.where(is_counted, weights * losses, 0)
     shape = (len(targets), -1)
     return Mean(weighted.reshape(shape).sum(1), weights.reshape(shape).sum(1))
-
-
-def make_model_loss(
-    train: Train,
-    num_outputs: int | None = None,
-    group: DeviceGroup | None = None,
-    inputs: Template = "x",
-) -> LossFn:
-    """Returns `train.loss` with the signature of a user-defined loss.
-
-    Args:
-        train: Training settings. Under bf16, inputs are rounded but targets are not.
-        num_outputs: Output width of the unsharded model. Required with `group`.
-        group: Tensor-parallel devices over which the logits may be sharded.
-        inputs: The arrays of a batch to pass to the model.
-    """
-    example_losses = make_example_losses(train.loss, num_outputs, group)
-    is_bf16 = train.precision == "bf16"
-    may_factor = isinstance(train.loss, CrossEntropy)
-
-    def loss(model: Any, batch: Batch) -> Any:
-        x = unflatten_batch(inputs, batch)
-        outputs = call_model(model, round_to_bf16(x) if is_bf16 else x, may_factor)
-        losses = example_losses(outputs, batch["y"])
-        return reduce_losses(apply_example_weights(losses, batch))
-
-    return loss
 
 
 def apply_example_weights(losses: jax.Array | Mean, batch: Batch) -> jax.Array | Mean:

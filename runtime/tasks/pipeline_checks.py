@@ -30,9 +30,16 @@ from diamond.dsl.legality.parallelism.pipeline_module import (
     report_unequal_blocks,
     report_unsupported_loss,
 )
+from diamond.dsl.vocabulary.parallelism import Pipeline, Strategy
 from diamond.dsl.vocabulary.scheme import Axis
+from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.dataset import make_batch_shapes
-from diamond.runtime.tasks.loss_probe import UnsupportedLossError, find_model_call
+from diamond.runtime.models import FunctionalModule
+from diamond.runtime.tasks.loss_probe import (
+    ModelProbe,
+    UnsupportedLossError,
+    find_model_call,
+)
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.user_pipeline import EmbedAndHead, SplitModule
 
@@ -191,6 +198,28 @@ def check_stages(
         raise LegalityError((report_unequal_blocks(axis, reason),))
     with _report_errors(partial(report_unsupported_loss, axis)):
         jax.eval_shape(parts.head_loss, ends, None, x, batch)
+
+
+def check_loss_of_outputs(
+    model: FunctionalModule,
+    loss: LossFn,
+    shapes: BatchShapes,
+    axis: Axis,
+    strategy: Strategy,
+) -> None:
+    """Raises `LegalityError` if a loss needs more of a split model than its outputs."""
+
+    def run(params: Params, batch: Batch) -> Any:
+        module, may_repeat = model.merge(params), not isinstance(strategy, Pipeline)
+        return loss(ModelProbe(lambda c: module(*c.positional), may_repeat), batch)
+
+    arguments = trace_init(model.init), dict(shapes)
+    # The loss's own errors are not blamed on the strategy.
+    jax.eval_shape(lambda params, batch: loss(model.merge(params), batch), *arguments)
+    with _report_errors(
+        partial(report_unsupported_loss, axis, name=term_name(strategy))
+    ):
+        jax.eval_shape(run, *arguments)
 
 
 def _check_call(

@@ -12,7 +12,7 @@ import optax
 from flax import nnx
 
 from diamond.compiler.collector import pause_collector
-from diamond.compiler.parallelism.model_axes import ModelAxes
+from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
     order_stacked_blocks,
@@ -34,13 +34,13 @@ from diamond.runtime.models.adapters import adapt_model
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.built_in import find_experts, make_built_in_task
-from diamond.runtime.tasks.losses import LossFn, make_model_loss
+from diamond.runtime.tasks.losses import LossFn
+from diamond.runtime.tasks.objective import make_objective
 from diamond.runtime.tasks.pipeline_checks import (
     check_stages,
     describe_parts,
     find_unsupported_variable,
 )
-from diamond.runtime.tasks.precision import make_precision_casts
 from diamond.runtime.tasks.targets import balance_classes
 from diamond.runtime.tasks.task_optimizer import expose_optimizer
 from diamond.runtime.tasks.tracing import inspect_module
@@ -70,7 +70,7 @@ def make_task(
         loss: Overrides the scheme's loss with a function `(model, batch) -> scalar`
             that averages over the examples.
         optimizer: Overrides the scheme's optimizer with an optax transformation.
-        shapes: Batch shapes, needed to pipeline `model`. Defaults to the data's shapes.
+        shapes: Batch shapes, to find what `model` does. Defaults to the data's shapes.
         inputs: The arrays of a batch that a built-in loss passes to `model`.
 
     Raises:
@@ -85,39 +85,25 @@ def make_task(
     """
     if loss is None:
         scheme = replace(scheme, train=balance_classes(scheme.train, data))
-    if (model is not None or loss is not None) and find_experts(scheme) is not None:
+    if model is not None and find_experts(scheme) is not None:
         raise ValueError(
-            "`expert` requires a built-in model and loss, because it replaces "
-            "feed-forward layers and adds an auxiliary loss; support for this is not "
-            "built yet: declare both in the scheme"
+            "`expert` requires a built-in model, because it replaces feed-forward "
+            "layers; support for this is not built yet: declare it in the scheme"
         )
     if model is not None:
         model = adapt_model(model, scheme.train)
-    if model is not None and scheme.train.remat != "none":
-        raise ValueError(
-            f"`remat = {scheme.train.remat}` only applies to built-in models; support "
-            "for others is not built yet: in a user-defined model, wrap the blocks in "
-            "`nnx.remat`"
-        )
-    is_own = model is not None or loss is not None
-    if is_own and scheme.train.offload == "parameters":
-        raise ValueError(
-            "`offload = parameters` needs the built-in `transformer` and a built-in "
-            "loss, which it cuts into blocks; support for this is not built yet: use "
-            "`offload = optimizer`"
-        )
-
+    if shapes is None and data is not None:
+        shapes = data.example_shapes()
     if model is None:
         task = make_built_in_task(scheme, data, loss, optimizer)
     elif pipeline := next(iter_active_strategies(scheme, Pipeline), None):
-        if shapes is None and data is not None:
-            shapes = data.example_shapes()
         task = _make_pipeline_task(
             scheme, pipeline, model, loss, optimizer, shapes, inputs
         )
     else:
+        objective = make_objective(scheme.train, loss, inputs)
         task = build_task(
-            scheme.train, functionalize(model), loss, optimizer, inputs=inputs
+            scheme.train, functionalize(model), objective, optimizer, 0, inputs, shapes
         )
         task = assign_dim_names(scheme, task)
     task = expose_optimizer(task, scheme)
@@ -155,15 +141,15 @@ def _make_pipeline_task(
     # gives each stage its blocks.
     order = order_stacked_blocks(module.num_blocks, axis.size, strategy.chunks)
     stacked = with_stacked_blocks(module.full, order)
-    task = build_task(train, stacked, loss, optimizer, module.num_blocks, inputs=inputs)
-    casts = make_precision_casts(train.precision, is_user_loss=loss is not None)
-    loss_fn = make_model_loss(train, inputs=inputs) if loss is None else loss
+    objective = make_objective(train, loss, inputs)
+    task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
+    loss_fn, casts = objective.loss(UNSHARDED), objective.casts
 
     def pipeline_parts(
         axes: ModelAxes, statistics_axes: tuple[str, ...] = ()
     ) -> PipelineParts:
         del axes  # a user-defined model is not sharded within a stage
-        return make_stage_parts(module, loss_fn, casts, statistics_axes)
+        return make_stage_parts(module, loss_fn, casts, train.remat, statistics_axes)
 
     task = task._replace(pipeline_parts=pipeline_parts)
     check_stages(module, task, loss_fn, shapes, axis)

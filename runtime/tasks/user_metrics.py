@@ -14,10 +14,12 @@ from typing import Any
 import jax
 import numpy as np
 
+from diamond.compiler.parallelism.layers.block_loop import get_loop_settings
 from diamond.compiler.step.batch_tree import Template, name_nodes, unflatten_batch
 from diamond.compiler.step.mean import Mean, compute_quotient
 from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Params, Task
 from diamond.dsl.vocabulary.metrics import Metric
+from diamond.runtime.models.blocks import intercept_blocks
 from diamond.runtime.tasks.loss_probe import compute_loss_from_outputs, find_model_call
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.metrics import (
@@ -48,8 +50,12 @@ def make_predict(
     task: Task, forwards: Mapping[str, Forward], precision: str
 ) -> Callable[[Params, Batch], dict[str, Any]]:
     """Returns the function `(params, batch) -> outputs` for each kind of `forwards`."""
-    make_module = task.module
-    assert make_module is not None
+
+    def make_module(params: Params) -> Any:
+        assert task.module is not None
+        module = task.module(params)
+        is_cut = get_loop_settings().replace_blocks is not None
+        return intercept_blocks(module, "none", True) if is_cut else module
 
     def predict(params: Params, batch: Batch) -> dict[str, Any]:
         # Like `predict` and `load_model`, this does not round to bf16.

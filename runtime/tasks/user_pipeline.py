@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     BlockOutput,
@@ -93,6 +94,7 @@ def make_stage_parts(
     module: SplitModule,
     loss: LossFn,
     casts: PrecisionCasts,
+    remat: str,
     statistics_axes: tuple[str, ...] = (),
 ) -> PipelineParts:
     """Builds the `embed`, `block` and `head_loss` functions of a pipeline.
@@ -104,6 +106,7 @@ def make_stage_parts(
         module: Result of `split_module`.
         loss: A function `(model, batch) -> loss` that calls the model once.
         casts: Dtype conversions for the configured precision.
+        remat: Rematerialization of the blocks.
         statistics_axes: Mesh axes over which batch statistics are reduced.
     """
     ends = module.ends
@@ -123,8 +126,10 @@ def make_stage_parts(
     def block(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[BlockOutput, Params | None]:
-        y, variables = run(module.block, params, variables, batch, lambda m: m(x))
-        return (y, None), variables  # None: there is no auxiliary loss
+        y, updated = checkpoint_block(
+            lambda x: run(module.block, params, variables, batch, lambda m: m(x)), remat
+        )(x)
+        return (y, None), updated  # None: there is no auxiliary loss
 
     def embed(
         params: Params, variables: Params | None, batch: Batch
@@ -145,9 +150,15 @@ def make_stage_parts(
         params: Params, variables: Params | None, x: jax.Array, batch: Batch
     ) -> tuple[Metrics, Params | None]:
         outputs, variables = run(ends, params, variables, batch, lambda m: m.head(x))
-        factor, examples = pop_weight_factor(batch)
-        value = compute_loss_from_outputs(loss, outputs, casts.batch(examples))
-        value = jax.tree.map(casts.loss, value)
-        return collect_metrics(apply_weight_factor(value, factor)), variables
+        return compute_stage_loss(loss, casts, outputs, batch), variables
 
     return PipelineParts(embed, block, head_loss)
+
+
+def compute_stage_loss(
+    loss: LossFn, casts: PrecisionCasts, outputs: Any, batch: Batch
+) -> Metrics:
+    """Returns the metrics of a microbatch, given the model's outputs."""
+    factor, examples = pop_weight_factor(batch)
+    value = compute_loss_from_outputs(loss, outputs, casts.batch(examples))
+    return collect_metrics(apply_weight_factor(jax.tree.map(casts.loss, value), factor))

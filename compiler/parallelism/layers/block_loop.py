@@ -8,9 +8,6 @@ the blocks' gradients. A frozen parameter has no derivative, and so takes no mem
 
 The backward pass picks the arrays again. Under ZeRO stage 3 they are shards, and the
 training step supplies a `BlockFeed` that gathers them inside the loop.
-
-Only built-in losses loop. JAX drops the custom rule of an array that a derivative
-holds constant, so an enclosing derivative by that array would silently be zero.
 """
 
 import contextlib
@@ -24,6 +21,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import SymbolicZero
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
 
 from diamond.compiler.parallelism.layers.remat import (
     BLOCK_INPUT,
@@ -54,7 +53,7 @@ class BlockFeed(NamedTuple):
 
     stacks: Tree
     load: Callable[[jax.Array, Tree], Tree]
-    finish: Callable[[jax.Array], tuple[jax.Array, Tree]] = lambda x: (x, {})
+    finish: Callable[[Tree], tuple[Tree, Tree]] = lambda x: (x, {})
 
 
 class LoopSettings(NamedTuple):
@@ -62,14 +61,15 @@ class LoopSettings(NamedTuple):
 
     Attributes:
         is_enabled: False if the blocks are trained differently, e.g. some are frozen.
-        feed: Replaces the parameters that the model holds for its blocks.
+        make_feed: Replaces the parameters that the model holds for its blocks, and
+            forces the loop.
         replace_blocks: Takes the place of all blocks. It gets the first of them as a
             function, and its input.
     """
 
     is_enabled: bool = True
-    feed: BlockFeed | None = None
-    replace_blocks: Callable[[Any, jax.Array], jax.Array] | None = None
+    make_feed: Callable[[Sequence[Tree]], BlockFeed] | None = None
+    replace_blocks: Callable[[Any, Tree], Tree] | None = None
 
 
 _settings: ContextVar[LoopSettings | None] = ContextVar("block_loop", default=None)
@@ -118,7 +118,7 @@ def make_feed(blocks: Sequence[Tree]) -> BlockFeed:
     def load(index: jax.Array, rows: Tree) -> Tree:
         picked = jax.lax.switch(index, branches) if large else {}
         leaves = [
-            _rejoin(picked[i], x) if i in large else x for i, x in enumerate(rows)
+            _rejoin.bind(picked[i], x) if i in large else x for i, x in enumerate(rows)
         ]
         return jax.tree.unflatten(treedef, leaves)
 
@@ -126,12 +126,12 @@ def make_feed(blocks: Sequence[Tree]) -> BlockFeed:
 
 
 def scan_blocks(
-    apply: Callable[[Tree, Tree, jax.Array], tuple[jax.Array, Tree]],
+    apply: Callable[[Tree, Tree, Tree], tuple[Tree, Tree]],
     feed: BlockFeed,
     variables: Tree,
-    x: jax.Array,
+    x: Tree,
     remat: str,
-) -> tuple[jax.Array, Tree]:
+) -> tuple[Tree, Tree]:
     """Applies all blocks in turn.
 
     Args:
@@ -152,7 +152,7 @@ def scan_blocks(
         (10.0, [1.0, 2.0])
     """
 
-    def run_block(x: jax.Array, rows: Tree) -> tuple[jax.Array, Tree]:
+    def run_block(x: Tree, rows: Tree) -> tuple[Tree, Tree]:
         index, row, variables = rows
         return apply(feed.load(index, row), variables, checkpoint_name(x, BLOCK_INPUT))
 
@@ -226,10 +226,18 @@ def _add_row(stack: jax.Array, index: jax.Array, row: jax.Array) -> jax.Array:
     )
 
 
-@jax.custom_jvp
-def _rejoin(value: jax.Array, row: jax.Array) -> jax.Array:
-    """Returns `value` with the derivative of `row`."""
-    return value
+def _batch_rejoin(arrays: Any, dims: Any) -> tuple[jax.Array, int]:
+    pairs = list(zip(arrays, dims, strict=True))
+    size = next(x.shape[dim] for x, dim in pairs if dim is not None)
+    return _rejoin.bind(*(batching.bdim_at_front(*pair, size) for pair in pairs)), 0
 
 
-_rejoin.defjvp(lambda primals, tangents: (primals[0], tangents[1]))
+# `(value, row) -> value`, with the derivatives of both. It is no `custom_jvp`, since
+# JAX drops that rule where a derivative holds the array constant. An enclosing
+# derivative by the array would then be zero.
+_rejoin = Primitive("rejoin")
+_rejoin.def_impl(lambda value, row: value)
+_rejoin.def_abstract_eval(lambda value, row: value)
+mlir.register_lowering(_rejoin, lambda context, value, row: [value])
+ad.primitive_jvps[_rejoin] = lambda xs, tangents: (xs[0], ad.add_tangents(*tangents))
+batching.primitive_batchers[_rejoin] = _batch_rejoin

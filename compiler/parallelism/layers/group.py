@@ -69,6 +69,11 @@ class DeviceGroup:
         total: jax.Array = checkpoint_name(x, COLLECTIVE_OUTPUT)
         return total
 
+    def gather_from_group(self, x: jax.Array) -> jax.Array:
+        """Joins the devices' rows, for a computation that they all repeat."""
+        gather = functools.partial(jax.lax.all_gather, axis_name=self.axis, tiled=True)
+        return apply_linear(jax.named_scope(self.scope)(gather), self.select_local, x)
+
     def max_over_group(self, x: jax.Array) -> jax.Array:
         """Returns the elementwise maximum across devices, and stops the gradient."""
         with jax.named_scope(self.scope):

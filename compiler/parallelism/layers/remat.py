@@ -1,4 +1,4 @@
-"""Rematerialization (activation checkpointing) of transformer blocks.
+"""Rematerialization (activation checkpointing) of a model's blocks.
 
 The `remat` setting selects the activations to save for the backward pass. All others
 are recomputed:
@@ -32,13 +32,14 @@ _LAYOUT_OPS |= {"dynamic_slice", "reshape", "slice", "split", "squeeze", "transp
 # A custom derivative is left as a call only where there is none to take, as in the
 # gather of frozen parameters.
 _LAYOUT_OPS |= {"all_gather", "custom_jvp_call", "custom_vjp_call", "stop_gradient"}
+_LAYOUT_OPS |= {"rejoin"}
 
 
 def checkpoint_block(block: Callable[..., Any], remat: str) -> Callable[..., Any]:
     """Wraps a block in `jax.checkpoint` according to the `remat` setting.
 
     Args:
-        block: A function of one array.
+        block: A function of one tree of arrays.
         remat: `none` (returns `block` unchanged), `block`, `full` or `offload`.
 
     Example:

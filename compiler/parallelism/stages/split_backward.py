@@ -22,25 +22,26 @@ class SplitBackward(NamedTuple):
 
     Attributes:
         residual_shapes: Shapes and dtypes of the arrays that B passes to W.
-        forward: `(weights, x) -> (outputs, input_vjp)`. Calling `input_vjp` on the
-            output cotangents runs B and returns `(dx, residuals)`.
+        forward: `(weights, x, *rest) -> (outputs, input_vjp)`. Calling `input_vjp` on
+            the output cotangents runs B and returns `(dx, residuals)`.
         weight_vjp: `(weights, residuals) -> d_weights`, which runs W.
     """
 
     residual_shapes: list[jax.ShapeDtypeStruct]
-    forward: Callable[[Any, jax.Array], tuple[Any, InputVjp]]
+    forward: Callable[..., tuple[Any, InputVjp]]
     weight_vjp: Callable[[Any, Sequence[jax.Array]], Any]
 
 
 def split_backward(
-    function: Callable[[Any, jax.Array], Any], weights: Any, x: Any
+    function: Callable[..., Any], weights: Any, x: Any, *rest: Any
 ) -> SplitBackward:
     """Traces the VJP of `function` and partitions it into B and W.
 
     Args:
-        function: Maps `(weights, x)` to a pytree of arrays.
+        function: Maps `(weights, x, *rest)` to a pytree of arrays.
         weights: Pytree of arrays or `ShapeDtypeStruct`s. Only shapes and dtypes matter.
         x: A single input array, or its `ShapeDtypeStruct`.
+        rest: Other inputs, which get no gradient.
 
     Example:
         >>> w, x, dy = map(jax.numpy.float32, (3, 2, 1))
@@ -51,19 +52,23 @@ def split_backward(
         (6.0, 3.0, 2.0)
     """
 
-    def value_and_gradients(weights: Any, x: jax.Array, d_output: Any) -> Any:
-        outputs, vjp_fn = jax.vjp(function, weights, x)
+    def value_and_gradients(
+        weights: Any, x: jax.Array, d_output: Any, *rest: Any
+    ) -> Any:
+        outputs, vjp_fn = jax.vjp(lambda w, x: function(w, x, *rest), weights, x)
         d_weights, dx = vjp_fn(d_output)
         return outputs, dx, d_weights
 
-    # The flat jaxpr maps (*weights, x, *d_outputs) to (*outputs, dx, *d_weights).
-    output_shapes = jax.eval_shape(function, weights, x)
-    closed_jaxpr = jax.make_jaxpr(value_and_gradients)(weights, x, output_shapes)
+    # It maps (*weights, x, *d_outputs, *rest) to (*outputs, dx, *d_weights).
+    output_shapes = jax.eval_shape(function, weights, x, *rest)
+    closed_jaxpr = jax.make_jaxpr(value_and_gradients)(weights, x, output_shapes, *rest)
     jaxpr = closed_jaxpr.jaxpr
     weight_leaves, weight_tree = jax.tree.flatten(weights)
     output_leaves, output_tree = jax.tree.flatten(output_shapes)
     weight_vars = jaxpr.invars[: len(weight_leaves)]
-    x_var, *d_output_vars = jaxpr.invars[len(weight_leaves) :]
+    x_var, *others = jaxpr.invars[len(weight_leaves) :]
+    d_output_vars = others[: len(output_leaves)]
+    input_vars = [*weight_vars, x_var, *others[len(output_leaves) :]]
     outputs = jaxpr.outvars[: len(output_leaves)]
     dx, *d_weights = jaxpr.outvars[len(output_leaves) :]
 
@@ -76,9 +81,8 @@ def split_backward(
     backward_eqns = [eqn for eqn in b_eqns if eqn not in forward_eqns]
     constants = dict(zip(jaxpr.constvars, closed_jaxpr.consts, strict=True))
 
-    def forward(weights: Any, x: jax.Array) -> tuple[Any, InputVjp]:
-        env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
-        env[x_var] = x
+    def forward(*inputs: Any) -> tuple[Any, InputVjp]:
+        env = constants | dict(zip(input_vars, jax.tree.leaves(inputs), strict=True))
         _run_equations(forward_eqns, env)
 
         def input_vjp(d_output: Any) -> tuple[jax.Array, list[jax.Array]]:

@@ -29,7 +29,7 @@ class PipelineParts(NamedTuple):
             first block.
         block: `(params, variables, x, batch) -> ((y, aux_loss), variables)`. Applies
             one unstacked block. `y` has the shape of `x`, and `aux_loss` is added to
-            the microbatch's mean loss unless None. Stateless models get no `batch`.
+            the microbatch's mean loss unless None.
         head_loss: `(params, variables, y, batch) -> (metrics, variables)`. Computes
             the microbatch's mean "loss", and any auxiliary metrics, from the output of
             the last block.

@@ -138,11 +138,13 @@ class Stage:
 
     @functools.cached_property
     def _split_vjp(self) -> SplitBackward:
-        """The B and W functions of a chunk without variables."""
+        """The B and W functions of a chunk."""
         return split_backward(
-            lambda params, x: self._apply_chunk(params, None, x, microbatch_index=0)[0],
+            lambda params, x, own, index: self._apply_chunk(params, own, x, index)[0],
             self.block_params,
             self._activation_shape,
+            self.variables.blocks,
+            jax.ShapeDtypeStruct((), jnp.int32),
         )
 
     def _idle(
@@ -200,7 +202,8 @@ class Stage:
         """Runs a split B: computes only dx, which the previous stage waits for."""
         x = self._read_input(scopes, carry, tick)
         params = self._read_chunk(self.block_params, tick)
-        output, input_vjp = self._split_vjp.forward(params, x)
+        variables, index = carry.variables, jnp.int32(tick.microbatch_index)
+        output, input_vjp = self._split_vjp.forward(params, x, variables.blocks, index)
         sums, _, d_output = self._backprop_loss(scopes, carry, tick, output)
         dx, residuals = input_vjp(d_output)
         pairs = zip(carry.residuals, residuals, strict=True)
@@ -307,8 +310,7 @@ class Stage:
         self, params: Any, variables: Any, x: jax.Array, microbatch_index: int
     ) -> tuple[BlockOutput, Any]:
         """Applies stacked blocks, returning `((y, summed aux loss), new variables)`."""
-        # Only blocks with variables read the batch, whose example indices seed dropout.
-        batch = None if variables is None else self._read_microbatch(microbatch_index)
+        batch = self._read_microbatch(microbatch_index)
         aux_losses, new_vars = [], []
         num_blocks = len(jax.tree.leaves(params)[0])
         for index in range(num_blocks):

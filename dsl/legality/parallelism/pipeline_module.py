@@ -148,16 +148,18 @@ def report_call_mismatch(axis: Axis, name: str, reason: str) -> Finding:
     )
 
 
-def report_unsupported_loss(axis: Axis, action: str) -> Finding:
+def report_unsupported_loss(axis: Axis, action: str, name: str = "pipeline") -> Finding:
     """Returns the error about a loss that needs more than the model's output.
 
     Args:
-        axis: Mesh axis of the pipeline.
+        axis: Mesh axis of the strategy.
         action: Verb phrase for the offending use, e.g. "reads `head` of the model".
+        name: That of the strategy.
     """
+    holder = "the last stage" if name == "pipeline" else "it"
     return _report_bad_module(
         axis,
-        f"your loss {action}, but with `pipeline over {axis.name}` the last stage "
+        f"your loss {action}, but with `{name} over {axis.name}` {holder} "
         "only has the model's output",
         expected="a loss that calls the model once and only uses its output",
         advice="replace parameter penalties with the optimizer's `weight_decay`, or "

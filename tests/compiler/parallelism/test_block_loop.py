@@ -127,23 +127,6 @@ def test_offloaded_inputs_are_not_read_back_in_a_loop(name):
     assert offloaded > 3 * looped
 
 
-def test_an_own_loss_may_nest_derivatives():
-    def loss(model, batch):
-        def score(scale):
-            copy = nnx.clone(model)
-            copy.embed.set_value(model.embed[...] * scale)
-            return jnp.mean(copy(batch["x"]) ** 2)
-
-        return sum(jax.value_and_grad(score)(1.0))
-
-    model = dataclasses.replace(MODEL, layers=3)
-    task = make_task(
-        scheme_of("alone", model=model, precision="fp32"), Tokens(), loss=loss
-    )
-    traced = jax.make_jaxpr(task.loss)(task.abstract_params(), tokens_at(0))
-    assert count(traced.jaxpr, "scan") == 0
-
-
 def test_depth_adds_no_products_and_keeps_the_bytes_of_each_block():
     def measure(layers):
         model = dataclasses.replace(MODEL, layers=layers)
@@ -190,7 +173,7 @@ def test_a_block_that_a_user_has_changed_is_applied_as_it_is():
     def apply(window):
         module = init_weights(TransformerModule(DEEP, VOCAB), nnx.Rngs(0))
         module.blocks[5].attention.window = window
-        return module.compute_features(jnp.asarray(tokens_at(0)["x"]), may_loop=True)
+        return module.compute_features(jnp.asarray(tokens_at(0)["x"]))
 
     assert count(jax.make_jaxpr(lambda: apply(None))().jaxpr, "scan") == 1
     assert count(jax.make_jaxpr(lambda: apply(2))().jaxpr, "scan") == 0
@@ -231,6 +214,21 @@ def test_first_and_second_derivatives_are_right(monkeypatch):
         return jax.tree.leaves(both(draw_weights(), jnp.ones((1, 4))))
 
     for x, expected in zip(derivatives(looped), derivatives(unrolled), strict=True):
+        np.testing.assert_allclose(x, expected, rtol=1e-3, atol=1e-5)
+
+
+@pytest.mark.fast_cases("grad")
+@pytest.mark.parametrize("inner", [jax.grad, jax.jacfwd, jax.hessian])
+def test_a_derivative_by_the_input_keeps_its_gradient(inner, monkeypatch):
+    monkeypatch.setattr(block_loop, "MAX_STACKED_VALUES", 4)
+
+    def gradients(function):
+        def penalty(weights, x):
+            return jnp.sum(inner(function, 1)(weights, x) ** 2)
+
+        return jax.tree.leaves(jax.jit(jax.grad(penalty))(draw_weights(), np.ones(4)))
+
+    for x, expected in zip(gradients(looped), gradients(unrolled), strict=True):
         np.testing.assert_allclose(x, expected, rtol=1e-3, atol=1e-5)
 
 

@@ -106,7 +106,7 @@ def test_the_penalty_is_the_mean_over_layers() -> None:
     model, params = _model(ROOMY)
     for block in params["blocks"].values():
         block["mlp"]["router"]["kernel"] *= 0
-    penalty = jax.jit(partial(apply_with_penalty, model))(params, TOKENS)[1]
+    penalty = jax.jit(lambda p: apply_with_penalty(model.merge(p), TOKENS))(params)[1]
     assert float(penalty) == pytest.approx(0.5)
     skewed, params = _model(ROOMY)
 
@@ -129,10 +129,10 @@ def test_the_router_learns_from_both_losses() -> None:
     model, params = _model(ROOMY)
 
     def penalty(params):
-        return apply_with_penalty(model, params, TOKENS)[1]
+        return apply_with_penalty(model.merge(params), TOKENS)[1]
 
     def outputs(params):
-        return jnp.sum(apply_with_penalty(model, params, TOKENS)[0][..., 0])
+        return jnp.sum(apply_with_penalty(model.merge(params), TOKENS)[0][..., 0])
 
     for loss in (penalty, outputs):
         gradient = jax.jit(jax.grad(loss))(params)["blocks"]["0"]["mlp"]["router"][
@@ -166,8 +166,8 @@ def test_a_later_token_changes_nothing() -> None:
 @pytest.mark.slow
 def test_a_model_without_experts_says_nothing_beside() -> None:
     model, params = _model(None)
-    for apply, nothing in ((apply_with_penalty, None), (apply_with_metrics, {})):
-        assert jax.jit(partial(apply, model))(params, TOKENS)[1] == nothing
+    assert apply_with_penalty(model.merge(params), TOKENS)[1] is None
+    assert jax.jit(partial(apply_with_metrics, model))(params, TOKENS)[1] == {}
 
 
 @pytest.mark.slow
@@ -178,7 +178,7 @@ def test_its_call_gives_the_logits() -> None:
     @jax.jit
     def both(params):
         module = model.merge(params)
-        return module(TOKENS), apply_with_penalty(model, params, TOKENS)[0]
+        return module(TOKENS), apply_with_penalty(model.merge(params), TOKENS)[0]
 
     np.testing.assert_array_equal(*both(params))
 

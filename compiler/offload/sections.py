@@ -1,0 +1,120 @@
+"""Cuts a function of a whole model, such as its loss, on both sides of the blocks."""
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+
+from diamond.compiler.compat import dce_jaxpr, run_jaxpr
+from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.step.model_variables import join_trees
+from diamond.compiler.step.task import Batch, Params, make_zeros
+
+Tree = Any
+_ENTRY, _EXIT = "diamond.entry", "diamond.exit"
+
+
+def refuse_offload(reason: str) -> ValueError:
+    """Returns the error for a model or a loss that cannot be cut into blocks."""
+    return ValueError(
+        "`offload = parameters` runs one program for each of the model's `blocks` in "
+        f"turn, but {reason}; support for this is not built yet: use "
+        "`offload = optimizer`"
+    )
+
+
+class Sections:
+    """The parts of `function` up to the blocks, in one block, and after them.
+
+    Each section traces all of `function`, with zeros for what it is not given. The rest
+    is dead code. `layers` are parameters and variables by name, with a single block
+    under `blocks`. `x` lists the arrays between two blocks, of all calls of the model.
+    """
+
+    def __init__(
+        self, function: Callable[[Params, Batch], Any], layers: Params, num_blocks: int
+    ) -> None:
+        self._function, self._names = function, list(map(str, range(num_blocks)))
+        self._shapes = jax.eval_shape(lambda tree: tree, layers)
+
+    def embed(self, layers: Params, x: None, batch: Batch) -> Tree:
+        """Returns the input of the first block."""
+        return self._call(layers, None, None, batch)[0]
+
+    def block(self, layers: Params, x: Tree, batch: Batch) -> Tree:
+        """Returns the output of a block."""
+        return self._call(layers, x, None, batch)[1]
+
+    def head(self, layers: Params, x: Tree, batch: Batch) -> Any:
+        """Returns the result of `function`, given the output of the last block."""
+        return self._call(layers, None, x, batch)[2]
+
+    def check(self, batch: Any) -> None:
+        """Raises `ValueError` unless the sections in turn compute `function`."""
+        x = jax.eval_shape(self.embed, {}, None, batch)
+
+        def read_crosswise(given: Params, batch: Batch) -> Any:
+            entries, _, result = self._call({BLOCKS: given[BLOCKS]}, None, None, batch)
+            return entries, result, self._call({}, None, given[_EXIT], batch)[:2]
+
+        if select_read(read_crosswise, {BLOCKS: self._shapes[BLOCKS], _EXIT: x}, batch):
+            raise refuse_offload(
+                "their arrays are read elsewhere, or their output enters them again"
+            )
+
+    def _call(self, layers: Params, entries: Tree, exits: Tree, batch: Batch) -> Any:
+        """Returns what reaches the two cuts and the end, given what leaves the cuts."""
+        marks = []
+
+        def mark(x: jax.Array, name: str) -> Any:
+            marks.append(name)
+            # Under a `vmap` over examples, a reshape moves their dim to the front.
+            return checkpoint_name(x.reshape(*x.shape, 1), name).reshape(x.shape)
+
+        def replace(block: Any, x: Tree) -> Tree:
+            y = block(jax.tree.map(lambda leaf: mark(leaf, _ENTRY), x))
+            return jax.tree.map(lambda leaf: mark(leaf, _EXIT), y)
+
+        def run(layers: Params, batch: Batch) -> Any:
+            params = join_trees(make_zeros(self._shapes), layers)
+            params = {**params, BLOCKS: dict.fromkeys(self._names, params[BLOCKS])}
+            with configure_loop(LoopSettings(replace_blocks=replace)):
+                return self._function(params, batch)
+
+        traced, shapes = jax.make_jaxpr(run, return_shape=True)(layers, batch)
+        jaxpr, names = traced.jaxpr, (_ENTRY, _EXIT)
+        cuts = [e for name in names for e in jaxpr.eqns if e.params.get("name") == name]
+        if len(cuts) != len(marks):
+            raise refuse_offload("they are called inside a JAX transformation")
+        count = len(cuts) // 2
+        zeros = make_zeros([cut.outvars[0].aval for cut in cuts[:count]])
+        given = [[x[..., None] for x in xs or ()] or zeros for xs in (entries, exits)]
+        opened: Any = SimpleNamespace(
+            constvars=jaxpr.constvars,
+            invars=[*jaxpr.invars, *(cut.outvars[0] for cut in cuts)],
+            eqns=[e for e in jaxpr.eqns if e.params.get("name") not in names],
+            outvars=[*(cut.invars[0] for cut in cuts), *jaxpr.outvars],
+        )
+        values = run_jaxpr(
+            opened, jax.tree.leaves((traced.consts, layers, batch, given))
+        )
+        reached = [jnp.squeeze(x, -1) for x in values[: len(cuts)]]
+        result = jax.tree.unflatten(jax.tree.structure(shapes), values[len(cuts) :])
+        return reached[:count], reached[count:], result
+
+
+def select_block(tree: Params, index: int) -> Params:
+    """Returns the `layers` of `Sections` with the given block."""
+    return {**tree, BLOCKS: tree.get(BLOCKS, {}).get(str(index), {})}
+
+
+def select_read(function: Callable[..., Any], layers: Params, *args: Any) -> Params:
+    """Returns the layers that `function(layers, *args)` reads."""
+    jaxpr = jax.make_jaxpr(function)(layers, *args).jaxpr
+    _, is_read = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    flags, _ = jax.tree.unflatten(jax.tree.structure((layers, args)), is_read)
+    return {name: x for name, x in layers.items() if any(jax.tree.leaves(flags[name]))}

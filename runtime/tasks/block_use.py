@@ -1,0 +1,168 @@
+"""Finds out by tracing what a model and its loss do with the model's `blocks`.
+
+they do                                   so they get
+call each block                           `remat`
+pass one input through equal blocks       the loop
+and read the blocks in no other way       the loop under ZeRO-3, and `offload`
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+from jax.extend.core import get_opaque_trace_state
+
+from diamond.compiler.compat import iter_equations
+from diamond.compiler.offload.sections import select_read
+from diamond.compiler.parallelism.layers.block_loop import (
+    BlockFeed,
+    LoopSettings,
+    configure_loop,
+    is_looped,
+)
+from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
+from diamond.compiler.step.task import (
+    Batch,
+    BatchShapes,
+    BlockUse,
+    Params,
+    make_zeros,
+    override_gather,
+    trace_init,
+)
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.console.user_warnings import warn_user
+from diamond.runtime.models.blocks import NoLoopError, intercept_blocks
+from diamond.runtime.models.functional import FunctionalModule
+from diamond.runtime.tasks.losses import LossFn
+from diamond.runtime.tasks.objective import Objective
+
+_ADVICE = "keep them in `self.blocks = nnx.List(...)`, and call each as `block(x, ...)`"
+
+
+def route_blocks(
+    model: FunctionalModule,
+    objective: Objective,
+    train: Train,
+    shapes: BatchShapes | None,
+) -> FunctionalModule:
+    """Returns the model with all that its blocks can do under this loss.
+
+    Raises:
+        ValueError: If `remat` would have no effect.
+    """
+    if train.remat != "none" and not model.num_blocks:
+        raise ValueError(f"`remat` finds no blocks in the model: {_ADVICE}")
+    wants_loop = is_looped(model.num_blocks, train.remat)
+    wants_chain = wants_loop or (model.num_blocks and train.offload == "parameters")
+    unrolled = model if train.remat == "none" else _intercept(model, train.remat, False)
+    if shapes is None or not (wants_chain or train.remat != "none"):
+        return unrolled
+    loss, casts = objective.compute, objective.casts
+    arguments = jax.eval_shape(
+        lambda params, batch: (casts.params(params), casts.batch(batch)),
+        trace_init(model.init),
+        dict(shapes),
+    )
+    reason = ""
+    if wants_chain:
+        chained = _intercept(model, train.remat, True)
+        try:
+            use = _probe(chained, loss, *arguments)
+            return chained._replace(block_use=use._replace(is_deep=wants_loop))
+        except NoLoopError as error:
+            reason = str(error)
+        except Exception:  # The user's code may fail on a `_Pending` in any way.
+            reason = "the model does more with them than `x = block(x, ...)` in turn"
+    # A fault of the user's code is raised here, and is not blamed on the loop.
+    traced = jax.make_jaxpr(lambda p, batch: loss(unrolled.merge(p), batch))(*arguments)
+    names = (equation.params.get("name") for equation in iter_equations(traced.jaxpr))
+    if train.remat != "none" and BLOCK_INPUT not in names:
+        raise ValueError(f"`remat` finds no call of the model's blocks: {_ADVICE}")
+    first, *rest = [*arguments[0].get(BLOCKS, {}).values()] or [None]
+    if wants_loop and rest and all(block == first for block in rest):  # No ResNet.
+        warn_user(
+            f"the model's {model.num_blocks} blocks are compiled one by one, which "
+            f"takes longer than a loop, because {reason}"
+        )
+    return unrolled._replace(block_use=BlockUse(reason))
+
+
+def _intercept(model: FunctionalModule, remat: str, chains: bool) -> FunctionalModule:
+    def wrap(merge: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda *args: intercept_blocks(merge(*args), remat, chains)
+
+    variables = model.variables
+    variables = variables and variables._replace(merge=wrap(variables.merge))
+    return model._replace(merge=wrap(model.merge), variables=variables)
+
+
+def _probe(
+    model: FunctionalModule, loss: LossFn, params: Params, batch: BatchShapes
+) -> BlockUse:
+    """Feeds the loop with zeros, and sees which parameters the loss still reads."""
+    tables = {path.partition("/")[0] for path in model.tables}
+    if BLOCKS in tables or BLOCKS not in params:
+        raise NoLoopError("they have an `nnx.Embed`, or no parameters")
+    are_untouched: list[bool] = []
+    are_equal: list[bool] = []
+
+    def run(params: Params, batch: Batch) -> Any:
+        level = get_opaque_trace_state(convention="nnx")
+        stored = [params[BLOCKS].get(str(i)) for i in range(model.num_blocks)]
+        others = {n: x for n, x in drop_blocks(params).items() if n not in tables}
+        zeros, results = make_zeros(others), []
+        known = set(map(id, jax.tree.leaves((params, zeros))))
+
+        def make_feed(blocks: Sequence[Params]) -> BlockFeed:
+            # A feed would undo what the loss has done to the model's parameters.
+            held = jax.tree.leaves(nnx.state(module, nnx.Param))
+            are_untouched.append(
+                get_opaque_trace_state(convention="nnx") == level
+                and jax.tree.map(id, blocks) == jax.tree.map(id, stored)
+                and known.issuperset(map(id, held))
+            )
+            return BlockFeed(
+                jnp.zeros(len(blocks)),
+                lambda *_: make_zeros(blocks[0]),
+                lambda x: (x, zeros if all(are_untouched) else {}),
+            )
+
+        def gather(x: jax.Array) -> jax.Array:
+            if get_opaque_trace_state(convention="nnx") != level:
+                raise NoLoopError("they call `diamond.gather_batch`")
+            return x
+
+        modules = [model.merge(params)]
+        if fns := model.variables:  # Training may take other paths than evaluation.
+            indices = jnp.arange(len(jax.tree.leaves(batch)[0]), dtype=jnp.uint32)
+            variables = make_zeros(trace_init(fns.init))
+            modules.append(fns.merge(params, variables, indices, ()))
+        with configure_loop(LoopSettings(make_feed=make_feed)), override_gather(gather):
+            for module in modules:
+                results.append(loss(module, batch))
+        are_equal.append(_are_constants_equal(modules[0].blocks))
+        return results, fns and fns.read(modules[-1], variables)
+
+    read = select_read(run, params, batch)
+    if not are_untouched:
+        raise NoLoopError("the model does not call them")
+    if BLOCKS in read or not all(are_untouched):
+        return BlockUse(
+            "their parameters are shared or read elsewhere, or they are called out of "
+            "order or inside a JAX transformation"
+        )
+    late = tuple(name for name in drop_blocks(params) if name not in {*read, *tables})
+    return BlockUse("", late=late, are_constants_equal=all(are_equal))
+
+
+def _are_constants_equal(blocks: Sequence[Any]) -> bool:
+    """Whether the arrays that blocks hold outside of variables are the same in all."""
+    first, *rest = (
+        jax.tree.leaves(nnx.split(b, nnx.Variable, ...)[-1]) for b in blocks
+    )
+    return all(all(map(np.array_equal, first, leaves)) for leaves in rest)

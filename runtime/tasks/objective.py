@@ -1,0 +1,105 @@
+"""The loss as a function of a rebuilt module, whether built in or the user's."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+
+from diamond.compiler.parallelism.layers.precision import round_to_bf16
+from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.compiler.step.batch_tree import Template, unflatten_batch
+from diamond.compiler.step.task import ROUTING_GROUPS, Batch, add_penalty
+from diamond.dsl.vocabulary.losses import CrossEntropy
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.models.mixture import MixtureModule, apply_with_penalty
+from diamond.runtime.tasks.loss_probe import ModelCall, ModelProbe
+from diamond.runtime.tasks.losses import (
+    LossFn,
+    apply_example_weights,
+    make_example_losses,
+    reduce_losses,
+)
+from diamond.runtime.tasks.precision import PrecisionCasts, make_precision_casts
+
+
+class Objective(NamedTuple):
+    """A loss, with what it takes to compute it on one device's shard of a model.
+
+    Attributes:
+        loss: Builds `(model, batch) -> loss` for the device groups of a shard.
+        casts: The dtype conversions around it.
+        accepts_shards: Whether it takes a device's own tokens and classes. Any other
+            loss gets whole examples, and the whole outputs for them.
+        may_factor: Whether it takes `FactoredLogits`.
+    """
+
+    loss: Callable[[ModelAxes], LossFn]
+    casts: PrecisionCasts
+    accepts_shards: bool = False
+    may_factor: bool = False
+
+    def select_tokens(self, call: ModelCall, axes: ModelAxes) -> Any:
+        """Returns this device's part of what the loss passes to the model."""
+        [x] = call.positional
+        if self.accepts_shards or axes.sequence is None:
+            return x
+        return axes.sequence.select_tokens(x)
+
+    def apply_head(self, module: Any, features: jax.Array) -> Any:
+        """Returns the logits of a built-in transformer, as the loss takes them."""
+        if not self.accepts_shards:
+            return module.gather_logits(features)
+        head = module.factor_logits if self.may_factor else module.compute_logits
+        return head(features)
+
+    def compute(self, module: Any, batch: Batch, axes: ModelAxes = UNSHARDED) -> Any:
+        """Returns the training loss, with the balance term of any experts."""
+        examples, loss = dict(batch), self.loss(axes)
+        groups = examples.pop(ROUTING_GROUPS, [None])[0]
+        is_plain = axes == UNSHARDED and not isinstance(module, MixtureModule)
+        if is_plain and not self.accepts_shards:
+            return loss(module, examples)
+        penalties = []
+
+        def forward(call: ModelCall) -> Any:
+            x = self.select_tokens(call, axes)
+            outputs, penalty = apply_with_penalty(module, x, groups, self.apply_head)
+            penalties.append(penalty)
+            return outputs
+
+        value = loss(ModelProbe(forward, may_repeat=True), examples)
+        for penalty in jax.tree.leaves(penalties):
+            value = add_penalty(value, penalty / len(penalties))
+        return value
+
+
+def make_objective(
+    train: Train,
+    loss: LossFn | None,
+    inputs: Template = "x",
+    num_outputs: int | None = None,
+) -> Objective:
+    """Returns the objective of `loss`, or without one of `train.loss`.
+
+    Args:
+        train: Training settings. Under bf16, inputs are rounded but targets are not.
+        loss: The user's loss, or None.
+        inputs: The arrays of a batch that `train.loss` passes to the model.
+        num_outputs: Output width of the unsharded model, if `tensor` may shard it.
+    """
+    casts = make_precision_casts(train.precision, is_user_loss=loss is not None)
+    if loss is not None:
+        return Objective(lambda axes: loss, casts)
+
+    def make_loss(axes: ModelAxes) -> LossFn:
+        example_losses = make_example_losses(train.loss, num_outputs, axes.tensor)
+
+        def compute(model: Any, batch: Batch) -> Any:
+            x = unflatten_batch(inputs, batch)
+            outputs = model(round_to_bf16(x) if train.precision == "bf16" else x)
+            losses = example_losses(outputs, batch["y"])
+            return reduce_losses(apply_example_weights(losses, batch))
+
+        return compute
+
+    return Objective(make_loss, casts, True, isinstance(train.loss, CrossEntropy))
