@@ -32,7 +32,7 @@ from diamond.dsl.vocabulary.models import (
     ResNet,
     Transformer,
 )
-from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Tensor
+from diamond.dsl.vocabulary.parallelism import Expert, Tensor
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, MODELS, term_name
@@ -249,10 +249,6 @@ def check_train_mode_layers(scheme: Scheme) -> Iterator[Finding]:
         match parallel.strategy:
             case Tensor() if setting == "norm":
                 reason = "splits the channels across devices"
-            case Expert():
-                reason = "splits the activations across devices"
-            case Pipeline(schedule="zero_bubble"):
-                reason = "splits the backward pass under `zero_bubble`"
             case _:
                 continue
         yield Finding(

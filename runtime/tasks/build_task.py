@@ -215,6 +215,9 @@ def _build_with_user_loss(
 ) -> Task:
     def loss(params: Params, batch: Batch) -> Any:
         batch = widen_to_fp64(batch) if train.precision == "fp64" else batch
+        if model.has_experts:  # As in any evaluation, examples are routed separately.
+            apply = functools.partial(apply_with_metrics, model, params)
+            return user_loss(lambda tokens: apply(tokens)[0], batch)
         return user_loss(model.merge(params), batch)
 
     training_loss = loss_in_bf16(loss) if train.precision == "bf16" else loss

@@ -9,6 +9,7 @@ from flax import nnx
 import diamond
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Call
+from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.user_parts import UserParts
 from tests.helpers.shards import VOCAB, Tokens, tokens_at
 
@@ -101,8 +102,10 @@ def train_briefly(engine):
     for step in range(2):
         state, metrics = engine.step(state, tokens_at(step))
         losses.append(np.mean(metrics["loss"]))
-    weights = engine.task.export(jax.device_get(engine.params(state)))
-    return losses, engine.evaluate(state, tokens_at(9)), weights
+    weights = engine.params(state)
+    if isinstance(engine, ReferenceEngine):
+        weights = engine.task.export(weights)
+    return losses, engine.evaluate(state, tokens_at(9)), jax.tree.leaves(weights)
 
 
 def assert_close(ours, theirs):

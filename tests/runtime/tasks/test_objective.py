@@ -45,7 +45,7 @@ def scheme_of(case):
         ("ring", own.shifted),
         ("zero all_to_all tensor dropout", own.twice),
         ("pipeline", own.plain),
-        ("pipeline ring tensor", own.shifted),
+        ("pipeline all_to_all tensor", own.shifted),
         ("bubble dropout", own.shifted),
         ("expert", own.twice),
         ("expert ring dropout accumulate", own.shifted),
