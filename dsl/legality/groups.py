@@ -80,6 +80,7 @@ def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:
                 message = f'earlier groups take all that "{pattern}" matches'
                 advice = "the first match counts, so put the narrower group first"
                 yield Finding("D156", message, place, help=advice)
-    if train.groups and all(find_group(train, path).frozen for path in paths):
+    freezes = any(group.frozen for group in train.groups)
+    if freezes and all(find_group(train, path).frozen for path in paths):
         advice = "leave some out of the frozen groups"
         yield Finding("D156", "all parameters are frozen", GROUPS, help=advice)

@@ -72,15 +72,15 @@ def compile(
         from diamond.runtime.training.session import open_session
 
     is_for_target = scheme.accelerator is not None and num_devices is None
-    session = open_session(
-        scheme,
-        Path(file).parent,
-        # Planning uses only shapes. The later stages need a mesh, real or described.
-        engine=None if representation == "plan" or is_for_target else "mesh",
-        num_devices=num_devices,
-        force_virtual=is_for_target,
-    )
     with source_map.locate_errors():
+        session = open_session(
+            scheme,
+            Path(file).parent,
+            # Planning uses only shapes. The later stages need a mesh, real or described.
+            engine=None if representation == "plan" or is_for_target else "mesh",
+            num_devices=num_devices,
+            force_virtual=is_for_target,
+        )
         if representation == "plan":
             from diamond.compiler.plan.text import format_plan
 

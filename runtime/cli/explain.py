@@ -89,19 +89,17 @@ def explain(
     with wrap_value_errors():
         # In federated training, this machine may have the files of only some sites.
         local_data = open_present_sites(scheme, Path(file).parent, warn)
-    session = open_session(
-        scheme,
-        Path(file).parent,
-        engine="mesh" if certify and not device else None,
-        num_devices=num_devices,
-        # JAX would check a GPU's libraries, which compiling for one does not need.
-        force_virtual=num_devices is not None or device is not None,
-        user_data=local_data,
-        note=warn,
-    )
-    # The plan is built on first access and can still reject the scheme, so its errors
-    # need source locations too.
     with source_map.locate_errors():
+        session = open_session(
+            scheme,
+            Path(file).parent,
+            engine="mesh" if certify and not device else None,
+            num_devices=num_devices,
+            # JAX would check a GPU's libraries, which compiling for one does not need.
+            force_virtual=num_devices is not None or device is not None,
+            user_data=local_data,
+            note=warn,
+        )
         num_bytes = targets.count_compiled_bytes(session.program) if device else 0
         certificate = session.certify() if certify else None
         machine = find_machine(session.scheme, print_note)

@@ -111,19 +111,19 @@ def run(
 
         # Every process writes heartbeats, but only rank 0 shows a progress bar.
         heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
-        session = open_session(
-            scheme,
-            Path(file).parent,
-            engine=engine,
-            num_devices=num_devices,
-            peers=peers,
-            overlap=overlap,
-            note=heartbeat.note,
-            run_dir=run_dir,
-            policies=[policy] if policy else [],
-        )
-        log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
         with source_map.locate_errors():
+            session = open_session(
+                scheme,
+                Path(file).parent,
+                engine=engine,
+                num_devices=num_devices,
+                peers=peers,
+                overlap=overlap,
+                note=heartbeat.note,
+                run_dir=run_dir,
+                policies=[policy] if policy else [],
+            )
+            log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
             result = run_session(
                 session,
                 run_dir,
