@@ -25,6 +25,7 @@ from diamond.runtime.data.sites import (
     count_examples,
     read_classes,
 )
+from diamond.runtime.data.user_arrays import Padded
 from diamond.runtime.data.user_datasets import (
     FunctionDataset,
     UserDataset,
@@ -126,7 +127,7 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
 
     columns = {COLUMNS: first["columns"]} if "columns" in first else {}
     fingerprint = Fingerprint({}, preprocessing=columns)
-    template = first["template"]
+    template = _restore_template(first["template"])
     if template is not None and len(counts) == 1:
         held_out = make_batch(0, slice(counts[0].num_held_out))
         num_train = counts[0].num_train or None
@@ -141,3 +142,15 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
     counts += [SiteCounts(0, 0, {})] * (num_sites - len(counts))
     sites = SiteDataset({0: shard}, tuple(counts), classes, fingerprint)
     return sites if template is None else UserDataset(sites, template, dtypes)
+
+
+def _restore_template(node: Any) -> Any:
+    """Undoes JSON, which has made a list of each `Padded`."""
+    match node:
+        case [str(values), mask] if mask == values.removesuffix("/values") + "/mask":
+            return Padded(values, mask)
+        case list():
+            return list(map(_restore_template, node))
+        case dict():
+            return {key: _restore_template(child) for key, child in node.items()}
+    return node

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import jax
@@ -15,7 +16,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import FAMILIES, Policy
 from diamond.runtime.data.open_scheme import open_present_sites, open_scheme_data
 from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
-from diamond.runtime.federation import join
+from diamond.runtime.federation import join, summaries
 from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.training.session import open_session
@@ -205,6 +206,17 @@ def test_python_data_is_dealt_with_its_held_out_examples(rule, is_map_style):
     assert by_site == [[*range(0, 12, 2)], [*range(1, 12, 2)]]
 
 
+def test_a_coordinator_sees_padded_sequences_as_the_sites_do(root):
+    @diamond.data
+    def visits(name: str):
+        return diamond.dataset([{"ids": [1]}] * 8, batch=8, pad_to={"ids": 3})
+
+    scheme = load(PLUGIN)
+    sent = json.dumps([summaries.summarize(scheme, open_scheme_data(scheme, root), 0)])
+    stand_in = summaries.make_stand_in(scheme, json.loads(sent) * 2)
+    assert stand_in.example_shapes()["ids"].mask.shape == (8, 3)
+
+
 def test_python_data_must_fit_its_sites():
     arrays, even = {"x": np.ones((8, 2))}, {"partition": diamond.Even(), "sites": 2}
     with pytest.raises(DataError, match="not finished batches"):
@@ -277,3 +289,17 @@ def test_served_sites_resume_to_the_simulated_model(root, data, monkeypatch):
         assert read_run(study.run_dir).read_preprocessing()["classes"] == list(SHADES)
     if data == TEXT:
         assert "".join(sample_text(study.run_dir, "a b", 2)).startswith("a b")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fp64")
+def test_a_script_deals_its_data_as_a_scheme_does(tmp_path):
+    arrays = {"x": np.arange(120.0).reshape(60, 2) / 64, "y": np.arange(60) % 3}
+    np.savez(tmp_path / "a.npz", **arrays)
+    source = 'arrays { file = "a.npz"; batch = 8; partition = dirichlet }'
+    scheme = load(source, train="precision = fp64")
+    dealt = {"partition": diamond.Dirichlet(), "sites": 2}
+    data = diamond.dataset(arrays, batch=8, held_out=0.1, **dealt)
+    own = diamond.run(replace(scheme, data=None), tmp_path / "own", data=data)
+    expected = diamond.run(scheme, tmp_path / "file", tmp_path).sites
+    assert [*own.sites] == [pytest.approx(site, abs=1e-10) for site in expected]
