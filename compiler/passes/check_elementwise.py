@@ -79,10 +79,10 @@ def check_elementwise(
                 "optimizer, and write `optimizer = muon(...)` in the scheme's `train`, "
                 "which puts them together"
             ) from None
-        clipping = "or `optax.clip`" if has_server else "and `clip` of `train`"
         raise ValueError(
             f"{cause}, but this optimizer is not elementwise: {reason}; use one that "
-            f"is, such as `optax.adamw`, {clipping} instead of clipping by norm"
+            "is, such as `optax.adamw`, and `clip` of `train` instead of clipping by "
+            "norm"
         ) from None
 
     # A server concatenates all parameters, and a pipeline stacks the blocks. Parameters

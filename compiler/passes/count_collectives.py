@@ -80,9 +80,9 @@ def count_collectives(
     # statistics or gather examples.
     has_weights = task.weighted_loss is not None or task.logs_means
     is_local = not has_weights and task.variables is None and not task.gathers_batch
-    if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
-        return ()
     of_update = [] if plan.clip is None else _trace_clipping(plan, plan.clip)
+    if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
+        return _group_traffic(plan, of_update)
     of_update += _trace_optimizer(plan, task, param_shapes)
     partition = find_partition(axes, tensors, task)
     placeholders: tuple[StrategyTraffic, ...] = ()
@@ -132,7 +132,7 @@ def _trace_clipping(plan: Plan, max_norm: float) -> list[_Collective]:
     """Returns the reductions that the global norm of sharded gradients needs."""
     clip = functools.partial(
         clip_by_global_norm,
-        sharding_axes=find_param_sharding_axes(plan.axes, plan.tensors),
+        sharding_axes=find_param_sharding_axes(plan),
         max_norm=max_norm,
     )
     return _trace_collectives(plan, clip, to_shapes(plan.local_tensors))

@@ -27,7 +27,7 @@ from diamond.compiler.step.bound_exchanges import (
     bind_exchanges,
 )
 from diamond.compiler.step.by_layer import name_layers
-from diamond.compiler.step.clipping import find_param_sharding_axes, with_clipping
+from diamond.compiler.step.clipping import clip_as_planned
 from diamond.compiler.step.frozen import FrozenLeaves, find_frozen_leaves
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.state import (
@@ -158,12 +158,10 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     exchanges = bind_exchanges(plan)
     replica_dims = find_replica_dims(plan, exchanges)
     partition = find_partition(plan.axes, plan.tensors, task)
-    sharding_axes = find_param_sharding_axes(plan.axes, plan.tensors)
-    needs_gradient = [tensor.needs_gradient for tensor in plan.tensors]
     optimizer = task.optimizer
     if for_shards := task.optimizer_traits.for_shards:
         optimizer = for_shards(ParamLayout(plan.axes, plan.tensors, name_layers(plan)))
-    optimizer = with_clipping(optimizer, plan.clip, sharding_axes, needs_gradient)
+    optimizer = clip_as_planned(optimizer, plan, exchanges)
     return StepContext(
         plan=plan,
         task=task.with_optimizer(optimizer),

@@ -203,9 +203,6 @@ def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
     """Rejects global-norm clipping if the full gradient of a step is unavailable."""
     if scheme.train.clip is None:
         return
-    for phase, _ in iter_phases(scheme, ParameterServer):
-        reason = "each member only has the gradient of its shard"
-        yield _report_clip_conflict(phase, reason, alternative="allreduce")
     for phase, _ in iter_phases(scheme, OneBit):
         reason = "it exchanges Adam's momentum, not gradients"
         yield _report_clip_conflict(phase, reason, alternative="sign")
@@ -233,7 +230,6 @@ def _report_clip_conflict(phase: ClausePhase, reason: str, alternative: str) -> 
         expected=f"`{alternative}` over `{phase.axis}`",
         help=f"remove `clip`, or use `{alternative}`",
         labels=(phase.label,),
-        is_unbuilt=isinstance(phase.term, ParameterServer),
     )
 
 

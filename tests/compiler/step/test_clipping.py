@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import (
     Features,
     Int8,
     Local,
+    ParameterServer,
     Pipeline,
     Sequence,
     Tensor,
@@ -32,6 +33,12 @@ MOST = {
     "optimizer": Call("sgd", (("learning_rate", 0.3), ("momentum", 0.9))),
 }
 SITE = ("site", 2, {"consistency": Local(every=2), "compression": Int8()})
+SERVER = ("site", 2, {"centralization": ParameterServer()})
+OWNERS = (
+    "host",
+    4,
+    {"centralization": ParameterServer(shards=2), "compression": Int8()},
+)
 EXPERT = Expert(experts=4, top_k=2, capacity=1.0)
 PIPE = Pipeline("one_f_one_b", microbatches=2)
 
@@ -64,6 +71,13 @@ LAID: dict[str, tuple[Callable[[], Program], Any, set[str]]] = {
         lambda: cut(("host", 2, Zero(2, Int8(block=8))), ("lane", 2, Sequence("ring"))),
         shards.tokens_at,
         {"host"},
+    ),
+    "a server": (lambda: cut(SERVER), shards.tokens_at, {"site"}),
+    "some owners": (lambda: cut(SITE, OWNERS), shards.tokens_at, {"host"}),
+    "a server of shards": (
+        lambda: cut(SERVER, ("chip", 2, Tensor())),
+        shards.tokens_at,
+        {"site", "chip"},
     ),
     "stages": (
         lambda: pipelines.piped_program(

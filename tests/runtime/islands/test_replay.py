@@ -88,6 +88,7 @@ SCHEMES = {
     ),
     "async sites": write_scheme("include async_ps", data=SITES),
     "backup": write_scheme("centralization = parameter_server(backup = 1)"),
+    "clipped": write_scheme("centralization = parameter_server", train=KEPT),
     "coded": write_scheme("redundancy = coded(stragglers = 1)"),
 }
 
