@@ -35,7 +35,9 @@ class EquationGroups(NamedTuple):
     rank_vars: list[Var]  # outputs of `axis_index` along the split axis
 
 
-def inline_calls(traced: Any, axis_env: Sequence[tuple[str, int]]) -> Any:
+def inline_calls(
+    traced: Any, axis_env: Sequence[tuple[str, int]], inlines_all: bool = False
+) -> Any:
     """Replaces each `jit` call that uses a mesh axis with the equations inside it.
 
     `SplitJaxpr` can only cut between top-level equations, and it depends on JAX's
@@ -44,11 +46,13 @@ def inline_calls(traced: Any, axis_env: Sequence[tuple[str, int]]) -> Any:
     Args:
         traced: A result of `jax.make_jaxpr`.
         axis_env: The names and sizes of the axes that it was traced with.
+        inlines_all: Whether to replace the other calls too, which may join layers.
     """
 
     # Inner axes count too: all outputs of a call would seem to vary along them.
     def should_inline(equation: JaxprEqn) -> bool:
-        return equation.primitive.name == "jit" and bool(_find_axis_names(equation))
+        is_call = equation.primitive.name == "jit"
+        return is_call and (inlines_all or bool(_find_axis_names(equation)))
 
     def run(*arguments: jax.Array) -> Sequence[jax.Array]:
         return run_jaxpr(traced.jaxpr, [*traced.consts, *arguments], should_inline)

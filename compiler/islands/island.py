@@ -32,7 +32,8 @@ from diamond.compiler.plan.plan import (
     find_starting_exchanges,
     list_step_variants,
 )
-from diamond.compiler.program.executables import Executables, add_shardings
+from diamond.compiler.program.executables import add_shardings
+from diamond.compiler.program.placements import choose_executables
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.lower import Lowering
@@ -123,7 +124,7 @@ class Island:
         sizes = (1, *(axis.size for axis in inner_axes))
         names = tuple(axis.name for axis in plan.axes)
         mesh = make_mesh(sizes, names, list(devices)[: math.prod(sizes)])
-        executables = Executables(
+        executables = choose_executables(plan)(
             plan, task, mesh, resize_batch(batch_shapes, self._axis.size, 1)
         )
         member_plan = replace(

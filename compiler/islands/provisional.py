@@ -7,10 +7,7 @@ state after the step, with the old values in their place. Steps taken from it be
 exact once the true values are filled in.
 """
 
-from collections.abc import Callable
-
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from diamond.compiler.exchange.contract import Tree
@@ -28,7 +25,6 @@ class ProvisionalStates:
         self._island, self._plan = island, island.context.plan
         axis = self._plan.axes[0].name
         self._exchanges = [b for b in island.context.exchanges if b.wire.axis == axis]
-        self._copy: Callable[[Tree], Tree] | None = None
 
     def count_free_steps(self, step: int, limit: int) -> int:
         """Counts the steps after `step` whose gradients do not need its collectives.
@@ -66,12 +62,7 @@ class ProvisionalStates:
         frozen = executables.frozen
         arrays, base = frozen.split_state(state.arrays)
         average, base_average = frozen.split(old_average)
-        if self._copy is None:
-            self._copy = jax.jit(
-                lambda tree: jax.tree.map(jnp.copy, tree),
-                out_shardings=jax.tree.map(lambda x: x.sharding, (arrays, average)),
-            )
-        arrays, average = self._copy((arrays, average))
+        arrays, average = jax.device_put((arrays, average), may_alias=False)
         arrays = frozen.join_state(arrays, base)
         if executables.average is not None:
             average = frozen.join(average, base_average)

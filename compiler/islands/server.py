@@ -76,9 +76,9 @@ def build_gradient_island(
         members.replace_outer_replicas(scheme, independent), mesh=mesh
     )
     plan = plan_scheme(local_scheme, task, batch_shapes)
-    exchanges = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
-    # Clipping and parameter averaging happen on the server.
-    plan = replace(plan, exchanges=exchanges, clip=None, average_decay=None)
+    inner = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
+    # The server clips, averages, and has the optimizer's state in host memory.
+    plan = replace(plan, exchanges=inner, clip=None, average_decay=None, offload="none")
     task = task.with_optimizer(STORE_GRADIENT)
     return Island(scheme, task, plan, batch_shapes, devices)
 

@@ -39,6 +39,7 @@ from diamond.compiler.islands.axis_analysis import (
     list_defined_vars,
 )
 from diamond.compiler.islands.collectives import Array, Contribution
+from diamond.compiler.islands.segment_turns import SegmentTurns
 from diamond.compiler.step.state import add_dims, drop_dims
 
 # Sends one member's contributions to a batch of collectives and blocks until it has the
@@ -94,6 +95,7 @@ class SplitJaxpr:
             has size 1 and whose collectives are moved to the host.
         num_donated: Number of leading inputs to donate. Ignored if `body` uses the
             host, so that a failed communication can be retried.
+        turns: Compiles the segments if some inputs are in host memory.
 
     Raises:
         ValueError: If a collective over the split axis is nested in a loop or a branch.
@@ -108,9 +110,10 @@ class SplitJaxpr:
         out_specs: Tree,
         mesh: Mesh,
         num_donated: int,
+        turns: SegmentTurns | None = None,
     ) -> None:
         split_axis, *inner_axes = mesh.axis_names
-        self._body, self._mesh = body, mesh
+        self._body, self._mesh, self._turns = body, mesh, turns
         self._in_specs = dict(zip(body.invars, in_specs, strict=True))
         self._constants = dict(zip(body.constvars, constants, strict=True))
         self._varying_axes = find_varying_axes(body, in_specs, inner_axes)
@@ -261,12 +264,12 @@ class SplitJaxpr:
             constvars=[], invars=inputs, outvars=outputs, eqns=equations
         )
 
-        def run(*arrays: jax.Array) -> tuple[jax.Array, ...]:
+        def run(*arrays: jax.Array, more: Any = ()) -> tuple[jax.Array, ...]:
             values = list(arrays)
             for i, var in enumerate(inputs):
                 if var not in self._in_specs:
                     values[i] = drop_dims(values[i], self._num_device_dims(var))
-            results = list(run_jaxpr(jaxpr, values))
+            results = list(run_jaxpr(jaxpr.replace(outvars=[*outputs, *more]), values))
             for i, var in enumerate(intermediates):
                 results[i] = add_dims(results[i], self._num_device_dims(var))
             return tuple(results)
@@ -274,12 +277,13 @@ class SplitJaxpr:
         def device_spec(var: Var) -> PartitionSpec:
             return PartitionSpec(*self._varying_axes[var])
 
+        ins = tuple(self._in_specs.get(var, device_spec(var)) for var in inputs)
+        outs = (*map(device_spec, intermediates), *(spec for _, spec in finals))
+        if self._turns:
+            counts = len(intermediates), len(donate_argnums)
+            return self._turns.compile(run, jaxpr, (ins, outs), *counts)
         mapped = jax.shard_map(
-            run,
-            mesh=self._mesh,
-            in_specs=tuple(self._in_specs.get(var, device_spec(var)) for var in inputs),
-            out_specs=(*map(device_spec, intermediates), *(spec for _, spec in finals)),
-            check_vma=False,
+            run, mesh=self._mesh, in_specs=ins, out_specs=outs, check_vma=False
         )
         options = get_compiler_options(self._mesh)
         return jax.jit(mapped, donate_argnums=donate_argnums, compiler_options=options)

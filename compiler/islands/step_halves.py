@@ -21,6 +21,7 @@ from jax.sharding import Mesh, PartitionSpec
 from diamond.compiler.compat import dce_jaxpr, get_compiler_options
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.islands.axis_analysis import inline_calls
+from diamond.compiler.islands.segment_turns import SegmentTurns, locate_layers
 from diamond.compiler.islands.split_jaxpr import (
     CommunicateFn,
     SplitJaxpr,
@@ -132,6 +133,7 @@ class StepHalves:
                 in_specs=(specs, (frozen_specs, self._gradient_specs)),
                 out_specs=specs,
                 num_donated=len(jax.tree.leaves(arrays)),
+                layers=locate_layers(context, arrays),
             )
         outputs, num_batches, finish = self._update_fns[due].start(args, rank)
         join = partial(context.frozen.join_state, frozen=frozen)
@@ -191,6 +193,7 @@ class StepHalves:
         in_specs: Tree,
         out_specs: Tree,
         num_donated: int = 0,
+        layers: dict[str, list[int]] | None = None,
     ) -> SplitJaxpr:
         """Traces a per-device function and wraps it in a `SplitJaxpr`.
 
@@ -200,6 +203,7 @@ class StepHalves:
             in_specs: Partition specs of the arguments, as a pytree prefix.
             out_specs: Partition specs of the outputs, as a pytree prefix.
             num_donated: Number of leading leaves to donate unless `body` communicates.
+            layers: The result of `locate_layers`, if `body` updates the state.
         """
         in_specs = jax.tree.broadcast(in_specs, example_args)
         shard_shapes = jax.tree.map(self._to_shard_shape, example_args, in_specs)
@@ -208,7 +212,7 @@ class StepHalves:
         axis_env = [(axis.name, axis.size) for axis in self.context.plan.axes]
         make_jaxpr = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
         closed_jaxpr, out_shapes = make_jaxpr(*shard_shapes)
-        closed_jaxpr = inline_calls(closed_jaxpr, axis_env)
+        closed_jaxpr = inline_calls(closed_jaxpr, axis_env, bool(layers))
         # Remove dead code, or unused collectives would still be sent.
         used_outputs = [True] * len(closed_jaxpr.jaxpr.outvars)
         jaxpr, _ = dce_jaxpr(closed_jaxpr.jaxpr, used_outputs, instantiate=True)
@@ -219,4 +223,5 @@ class StepHalves:
             out_specs=jax.tree.broadcast(out_specs, out_shapes),
             mesh=self._mesh,
             num_donated=num_donated,
+            turns=SegmentTurns(jaxpr, layers, self._mesh) if layers else None,
         )

@@ -286,12 +286,9 @@ def _split(jaxpr: core.Jaxpr, stops: Sequence[Stop]) -> list[list[core.JaxprEqn]
     pending = dict(enumerate(jaxpr.eqns))
     producers = {v: i for i, equation in pending.items() for v in equation.outvars}
     # Each turn drops an argument's replica dims anew, or the device would keep a copy.
-    views = {
-        i
-        for i, e in pending.items()
-        if e.primitive.name == "reshape"
-        and producers.keys().isdisjoint(_list_variables(e.invars))
-    } - set(map(producers.get, _list_variables(jaxpr.outvars)))
+    views = {i for i, e in pending.items() if e.primitive.name == "reshape"}
+    views -= {producers.get(v) for v in _list_variables(jaxpr.outvars)}
+    views -= {i for i in views if producers.keys() & _list_variables(pending[i].invars)}
     turns = []
     for stop in stops:
         wanted, taken = _list_variables(stop), {}

@@ -7,6 +7,7 @@ import jax
 from jax.sharding import Mesh
 
 from diamond.compiler.collector import pause_collector
+from diamond.compiler.compat import make_abstract_mesh
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.offload.sections import Sections, select_block
 from diamond.compiler.offload.step import OffloadedLowering
@@ -20,7 +21,7 @@ from diamond.compiler.program.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.liveness import count_host_bytes, estimate_peak_bytes
-from diamond.compiler.step.context import StepContext
+from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.model_variables import get_variables_init, join_trees
 from diamond.compiler.step.parameter_average import ParameterAverage
@@ -31,6 +32,7 @@ from diamond.compiler.step.task import (
     Metrics,
     Params,
     Task,
+    resize_batch,
     trace_init,
 )
 
@@ -71,7 +73,12 @@ class OffloadedExecutables(Executables):
         self._turns: dict[DueExchanges, Turns] = {}
         self._compiled: set[DueExchanges] = set()
         for due in list_step_variants(plan):  # A refusal must come before training.
-            self.get_turns(due)
+            if (size := plan.num_devices // mesh.size) == 1:
+                self.get_turns(due)
+            else:  # An island, which has the devices of one member.
+                whole = make_context(plan, task, make_abstract_mesh(plan.axis_sizes))
+                batch = resize_batch(batch_shapes, 1, size)
+                self.trace_abstract_step(whole, due, batch)
 
     @property
     def arrays(self) -> StateArrays:
@@ -189,9 +196,8 @@ class StreamedExecutables(OffloadedExecutables):
         """Like the original, but the model stays in host memory."""
         if self._context.replica_dims.params:
             return super().consolidate(state, equal_axis=equal_axis)
-        return join_trees(
-            getattr(state, "average", None) or state.params, state.variables
-        )
+        params = getattr(state, "average", None) or state.params
+        return join_trees(params, state.variables)
 
 
 def _cut_measure(plan: Plan, task: Task, batch: BatchShapes) -> tuple[Any, Any, Any]:

@@ -1,6 +1,7 @@
 """Keeps layers apart where a step would join them, so that they can take turns."""
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import jax
@@ -44,12 +45,10 @@ def mix_by_layer(mixer: Mixer, plan: Plan, indices: Sequence[int]) -> Mixer:
             means = merge_leaves(own, means)
         return means, states if has_state else state
 
-    def map_hook(hook: Any) -> Any:
-        return lambda params, state: (
-            {name: hook(own, state[name]) for name, own in split(params)}
-            if isinstance(state, dict)
-            else state
-        )
+    def call(hook: Any, params: Leaves, state: State) -> State:
+        if not isinstance(state, dict):
+            return state
+        return {name: hook(own, state[name]) for name, own in split(params)}
 
-    begin, on_move = map_hook(mixer.begin), map_hook(mixer.on_outer_move)
+    begin, on_move = partial(call, mixer.begin), partial(call, mixer.on_outer_move)
     return mixer._replace(init=init, mean=mean, begin=begin, on_outer_move=on_move)

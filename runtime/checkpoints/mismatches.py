@@ -35,6 +35,8 @@ def make_mismatch_error(saved: Records, abstract: Any) -> SetupError:
         {leaf.name: leaf.format_type() for leaf in leaves.record_leaves(abstract)},
     )
     title = "the checkpoint's arrays do not match this scheme:"
+    if all(line.lstrip().startswith("mixers/") for line in lines):
+        title = f"a run with residuals must keep its `offload` of parameters; {title}"
     return SetupError("\n".join([title, *truncate_lines(lines)]))
 
 

@@ -1,5 +1,6 @@
 """Runs with `offload` on the command line: killed, and resumed on other devices."""
 
+import json
 import signal
 import subprocess
 import sys
@@ -59,3 +60,43 @@ def test_a_killed_run_resumes_in_two_processes_to_the_same_weights(
     assert resumed.keys() == calm.keys()
     for name, weights in calm.items():
         np.testing.assert_allclose(resumed[name], weights, rtol=0, atol=1e-10)
+
+
+SITES = """
+model transformer { layers = 2; width = 8; heads = 2; context = 4 }
+data arrays { file = "site{site}.npz"; partition = files; batch = 8 }
+train {
+  optimizer = adam(lr = 0.01); precision = fp64; average = ema
+  steps = 6; checkpoint = 3; offload = parameters
+}
+mesh { site = 2 }
+replicas over site {
+  consistency = local(every = 2, outer = nesterov); compression = int8(block = 8)
+}
+"""
+
+
+@pytest.mark.slow
+def test_private_sites_resume_with_their_anchors_and_residuals(tmp_path: Path) -> None:
+    for site in range(2):
+        x, y = np.random.default_rng(site).integers(16, size=(2, 100, 4))
+        np.savez(tmp_path / f"site{site}.npz", x=x, y=y)
+    (tmp_path / "a.diamond").write_text(SITES)
+
+    def run(line: str, code: int = 0) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "diamond.runtime.cli", *line.split()]
+        command += ["a.diamond", "--format=json"]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+        assert done.returncode == code, done.stderr
+        return done
+
+    run("run --out run --set train.steps=3")
+    assert "`offload`" in run("run --out run --set train.offload=none", 2).stderr
+    resumed = run("launch --hosts 2 --out run")
+    calm = run("run --out calm --set train.offload=none")
+    assert "step 3" in resumed.stderr
+    mine, theirs = (json.loads(done.stdout)["metrics"] for done in (resumed, calm))
+    assert mine == pytest.approx(theirs, rel=1e-10)
+    weights = read_run(tmp_path / "run").tensors
+    for name, expected in read_run(tmp_path / "calm").tensors.items():
+        np.testing.assert_allclose(weights[name], expected, rtol=0, atol=1e-10)

@@ -1,0 +1,79 @@
+"""Runs the segments of a member's update in turns, under `offload = optimizer`.
+
+A value belongs to a layer if it derives from that layer's optimizer state and no other.
+It is computed in the layer's turn, and waits in host memory for any later segment.
+"""
+
+from typing import Any
+
+import jax
+from jax.extend.core import Jaxpr, Var
+from jax.sharding import Mesh, NamedSharding
+
+from diamond.compiler.islands.axis_analysis import filter_vars, list_defined_vars
+from diamond.compiler.offload.layers import count_updated_values
+from diamond.compiler.offload.turns import DEVICE, HOST, Stop, Turns
+from diamond.compiler.parallelism.optimizer_state import label_param_arrays
+from diamond.compiler.step.by_layer import name_layers
+from diamond.compiler.step.context import StepContext
+
+
+def locate_layers(context: StepContext, state: Any) -> dict[str, list[int]]:
+    """Returns the positions of each layer's leaves in host memory, in turn."""
+    if not (names := name_layers(context.plan)):
+        return {}
+    layers = jax.tree.unflatten(jax.tree.structure(context.specs.owned), names)
+    labels = jax.tree.leaves(label_param_arrays(state.optimizer, layers, ""))
+    first = len(jax.tree.leaves(state.params))
+    order = count_updated_values(context.plan)
+    return {n: [i for i, x in enumerate(labels, first) if x == n] for n in order}
+
+
+class SegmentTurns:
+    """Compiles parts of `body`, whose first inputs and whose outputs are a state."""
+
+    def __init__(self, body: Jaxpr, leaves: dict[str, list[int]], mesh: Mesh) -> None:
+        self._names, self._mesh = list(leaves), mesh
+        sources: Any = {body.invars[i]: {n} for n in leaves for i in leaves[n]}
+        self._new = {body.outvars[i]: {n} for n in leaves for i in leaves[n]}
+        for equation in body.eqns:
+            found = (sources.get(v, ()) for v in filter_vars(equation.invars))
+            sources |= dict.fromkeys(equation.outvars, set[str]().union(*found))
+        sources |= self._new  # A state that is reset derives from nothing.
+        self._layers = {v: min(own) for v, own in sources.items() if len(own) == 1}
+
+    def compile(
+        self, run: Any, jaxpr: Jaxpr, specs: Any, num_waiting: int, num_donated: int
+    ) -> Any:
+        """Returns `run` in turns. Its first `num_waiting` outputs are intermediate."""
+        layers, mesh = self._layers, self._mesh
+        outputs = [v if isinstance(v, Var) else None for v in jaxpr.outvars]
+        owned = [v for v in list_defined_vars(jaxpr.eqns) if v in layers]
+        on_host = [v in layers for v in outputs[:num_waiting]]
+        on_host += [v in self._new for v in outputs[num_waiting:]]
+        sources = list(map(self._place, specs[0], (v in layers for v in jaxpr.invars)))
+        targets = tuple(map(self._place, specs[1], on_host))
+        compiled: list[Turns] = []
+
+        def function(donated: Any, others: Any) -> Any:
+            values = run(*donated, *others, more=owned)
+
+            def list_stops(results: Any) -> list[Stop]:
+                arrays = results + values[len(outputs) :]
+                pairs = list(zip(map(layers.get, outputs + owned), arrays, strict=True))
+                return [Stop([x for n, x in pairs if n == own]) for own in self._names]
+
+            return values[: len(outputs)], list_stops
+
+        def call(*arrays: Any) -> Any:
+            placed = jax.device_put(list(arrays), sources)
+            arguments = placed[:num_donated], placed[num_donated:]
+            if not compiled:
+                compiled.append(Turns(function, arguments, targets, mesh, "update"))
+            return compiled[0](*arguments)
+
+        return call
+
+    def _place(self, spec: Any, is_on_host: bool) -> NamedSharding:
+        kind = HOST if is_on_host else DEVICE
+        return NamedSharding(self._mesh, spec, memory_kind=kind)
