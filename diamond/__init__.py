@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from diamond.runtime.monitoring.tensorboard import tensorboard as tensorboard
     from diamond.runtime.sums.build import sums as sums
     from diamond.runtime.training.result import TrainingResult as TrainingResult
+    from diamond.search import sweep as sweep
     from diamond.trained import export as export
     from diamond.trained import predict as predict
     from diamond.trained import sample as sample
@@ -66,6 +67,7 @@ _EXPORTS = {
     "runtime.sums.build": ["sums"],
     "runtime.training.result": ["TrainingResult"],
     "runtime.monitoring.tensorboard": ["tensorboard"],
+    "search": ["sweep"],
     "trained": ["export", "predict", "sample", "tabulate"],
     "dsl.vocabulary": ["Axis", "Link", "Parallel", "Policy", "Replicas", "Shard"],
     "dsl.vocabulary.phases": ["AUTO", "Epochs", "Scheduled"],

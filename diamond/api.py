@@ -11,7 +11,8 @@ import functools
 import signal
 import sys
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,11 +27,11 @@ from diamond.compiler.step.state import State
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.support import check_support, list_objections
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Linear, Scheme
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import pass_warnings
@@ -151,7 +152,7 @@ def compile(
     root = to_local_path(root)
     _issue_warnings(verify_scheme(scheme))
     if isinstance(model, Sums):
-        scheme, model = name_user_sums(scheme, model), None
+        scheme = replace(scheme, model=Linear())  # Any such model is refused alike.
     check_support(scheme, "compile", ValueError)
     for warning in list_objections(scheme, "compile", warns=True):
         warnings.warn(warning, stacklevel=2)
@@ -286,19 +287,7 @@ def run(
     if isinstance(model, Sums):
         scheme, model = name_user_sums(scheme, model), None
     _issue_warnings(verify_scheme(scheme))
-    if data is not None and not hasattr(data, "batch_at"):
-        raise TypeError(
-            f"`data` must be a dataset, not {type(data).__name__}: write "
-            '`data=diamond.dataset({"x": inputs, "y": targets}, batch=64)`'
-        )
-    peers = _join_peers()
-    if launched := LAUNCHED.get():
-        reporter = launched.progress
-    elif progress and peers.rank == 0:
-        reporter = open_progress(sys.stderr)
-    else:
-        reporter = NoProgress()
-    try:
+    with _start_training(data, progress) as (peers, reporter):
         # The user has not asked for fp64, which would change later models too.
         is_imposed = find_regime(scheme.model).precision is not None
         with keep_precision() if is_imposed else contextlib.nullcontext():
@@ -315,6 +304,21 @@ def run(
             return run_session(
                 session, out, reporter, may_change=change, log=log, profile=profile
             )
+
+
+@contextlib.contextmanager
+def _start_training(data: object, progress: bool) -> Iterator[tuple[Peers, Progress]]:
+    """Checks `data`, joins the peers, and raises Ctrl-C as Python does."""
+    if data is not None and not hasattr(data, "batch_at"):
+        raise TypeError(
+            f"`data` must be a dataset, not {type(data).__name__}: write "
+            '`data=diamond.dataset({"x": inputs, "y": targets}, batch=64)`'
+        )
+    peers, launched = _join_peers(), LAUNCHED.get()
+    is_shown = progress and peers.rank == 0 and not launched
+    reporter = open_progress(sys.stderr) if is_shown else NoProgress()
+    try:
+        yield peers, launched.progress if launched else reporter
     except RunInterruptedError as interruption:
         # By shell convention, the exit code for a signal is 128 plus its number.
         if interruption.exit_code == 128 + signal.SIGINT:

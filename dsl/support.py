@@ -94,13 +94,8 @@ SUPPORT = {
         "compare_to": Cell("not yet", "a plan only bounds its bytes", "use `by_rate`"),
     },
     Need.POLICY: {
-        "compile mesh reference serve compare compare_to plan": WORKS,
+        "compile mesh reference serve compare compare_to plan sweep": WORKS,
         "actors": Cell("not yet", "every process opens the files of all sites"),
-        "sweep": Cell(
-            "not yet",
-            "the scheme has a `policy`, whose limits hold for one run and not for many",
-            "remove it to search on data that one machine may hold",
-        ),
     },
     Need.KEY: {
         "compile mesh reference actors compare compare_to plan sweep": WORKS,

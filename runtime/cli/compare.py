@@ -7,7 +7,7 @@ Without `--to`, `compare_costs` ranks schemes by their plans. With it,
 import math
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
@@ -18,15 +18,10 @@ from diamond.runtime.cli.compare_costs import compare_costs
 from diamond.runtime.cli.compare_variants import list_variants, parse_link, parse_sweeps
 from diamond.runtime.cli.plot import prepare_chart
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
+from diamond.runtime.cli.process import hosts, process_options
 
 if TYPE_CHECKING:
     from diamond.runtime.comparison.curves import Target
-
-_TRAINING_FLAGS = {
-    "num_seeds": "--seeds",
-    "grid": "--tune",
-    "journal_path": "--journal",
-}
 
 
 def _parse_target(
@@ -128,6 +123,8 @@ def _parse_target(
 @options.overrides
 @plugins
 @options.output_format
+@hosts
+@process_options
 def compare(
     files: tuple[str, ...],
     sweeps: list[list[str]],
@@ -139,6 +136,7 @@ def compare(
     journal_path: Path | None,
     overrides: tuple[str, ...],
     output_format: str,
+    **process: Any,
 ) -> int:
     """Rank schemes by communication, or train them to one quality.
 
@@ -149,16 +147,17 @@ def compare(
     sorted by communication time, or by bytes if a link is unknown. Invalid schemes are
     skipped. Their errors go to stderr, and the exit code is 1.
 
-    With --to, trains in this process, for at most `train.steps`. Shows the steps,
+    With --to, trains on all --hosts, for at most `train.steps`. Shows the steps,
     bytes, estimated time and money to that quality with intervals over seeds, and a
     verdict against the first scheme. A target that is not reached is a result, with
     exit code 0. An invalid scheme stops the command before any training.
     """
     context = click.get_current_context()
-    for name, flag in _TRAINING_FLAGS.items():
+    flags = {option.name: option.opts[0] for option in context.command.params}
+    for name in ("num_seeds", "grid", "journal_path", *process):
         is_given = context.get_parameter_source(name) != ParameterSource.DEFAULT
         if is_given and target is None:
-            raise click.UsageError(f"{flag} needs a target, as in --to loss=1.8")
+            raise click.UsageError(f"{flags[name]} needs a target, as in --to loss=1.8")
     link = None if link_text is None else parse_link(link_text)
     if plot_path:
         plot_path = prepare_chart(plot_path, "compare")
@@ -185,8 +184,9 @@ def compare(
         grid=grid,
         journal_path=journal_path,
         plugin_files=context.meta[PLUGIN_FILES_KEY],
+        process=process,
     )
-    if comparison is None:
-        return 1
+    if isinstance(comparison, int):
+        return comparison
     print_report(comparison, output_format, plot_path)
     return 0

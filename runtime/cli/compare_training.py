@@ -3,10 +3,11 @@
 import functools
 import itertools
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from diamond.compiler.cost.machine import Machine
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.support import check_support
@@ -19,16 +20,20 @@ from diamond.runtime.cli.compare_variants import (
     note_zero_latency,
 )
 from diamond.runtime.cli.output import print_diagnostics, print_error, print_note
+from diamond.runtime.cli.process import join_hosts
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.identity import hash_plugins
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.comparison.measures import Entry, Measures, measure_entries
 from diamond.runtime.comparison.trials import Candidate, Trainer
-from diamond.runtime.devices import keep_precision, prepare_devices, set_precision
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.devices import keep_precision, set_precision
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.planning.calibration import find_machine
+from diamond.runtime.policy.daily_limit import allows_extra_evaluations
 from diamond.runtime.storage.files import find_cache_directory
 from diamond.runtime.training.options import count_mesh_devices
+from diamond.runtime.training.trial import prepare_trials
 
 JOURNAL = Path("runs/compare.jsonl")
 
@@ -68,14 +73,13 @@ def compare_training(
     grid: list[list[str]],
     journal_path: Path | None,
     plugin_files: Sequence[str],
-) -> Comparison | None:
-    """Returns the comparison, or None once the errors of a scheme are printed."""
+    process: dict[str, Any],
+) -> Comparison | int:
+    """Returns the comparison, or the exit code if this process has none to print."""
     settings = list(dict.fromkeys(itertools.product(*grid)))
     # The second file serves if the working directory is read-only.
     default_paths = [JOURNAL, find_cache_directory() / JOURNAL.name]
-    journal = Journal([journal_path] if journal_path else default_paths, print_note)
-    note_once = functools.cache(print_note)  # Data is opened for every candidate.
-    trainer = Trainer(target, journal, note_once, hash_plugins(plugin_files))
+    paths = [journal_path] if journal_path else default_paths
     labels = _number_repeats(label_variants(variants))
     loaded, entries = [], []
     try:
@@ -83,12 +87,22 @@ def compare_training(
             loaded.append({s: variant.load(overrides, link, s) for s in settings})
             for scheme, _ in loaded[-1].values():
                 check_support(scheme, "compare_to", InvalidSchemeError)
-        # XLA fixes the number of devices when it starts. Smaller meshes take the first.
         sizes = [count_mesh_devices(s) for each in loaded for s, _ in each.values()]
-        prepare_devices(max(sizes), precision="bf16")  # which sets no global flag
+        run_id = f"{len(sizes)} schemes, {num_seeds} seeds, {target}"
+        peers = join_hosts(process, run_id, paths[0].parent, max(sizes))
+        prepare_trials(max(sizes), peers)
+        journal = Journal([] if peers.rank else paths, print_note)
+        # Data is opened for every candidate.
+        note = no_log if peers.rank else functools.cache(print_note)
+        trainer = Trainer(target, journal, note, hash_plugins(plugin_files), peers)
         for variant, label, schemes in zip(variants, labels, loaded, strict=True):
             entry = Entry({}, {})
             for setting, (scheme, source_map) in schemes.items():
+                if peers.num_processes > 1 and not allows_extra_evaluations(scheme):
+                    raise InvalidSchemeError(
+                        "a comparison evaluates and averages more often than a "
+                        "`policy` allows: simulate the sites in one process"
+                    )
                 scheme = replace(scheme, device=scheme.device or "measured")
                 name, root = " ".join((label, *setting)), Path(variant.file).parent
                 with source_map.locate_errors():
@@ -96,23 +110,19 @@ def compare_training(
             entries.append(entry)
     except SchemeError as error:
         print_diagnostics(error.diagnostics, error.source)
-        return None
+        return 1
     except InvalidSchemeError as error:
         print_error(f"{variant}: {error}")
-        return None
+        return 1
 
     if any(s.device is None for each in loaded for s, _ in each.values()):
-        print_note(
-            "without a `device` in `hardware`, times are for `device = measured`"
-        )
+        note("without a `device` in `hardware`, times are for `device = measured`")
     for entry in entries:
         for setting, candidate in entry.candidates.items():
-            with keep_precision():
-                set_precision(candidate.scheme.train.precision)
-                machine = find_machine(candidate.scheme, trainer.note)
-            assert machine is not None
-            entry.machines[setting] = machine
-    _warn_of_doubts([c for entry in entries for c in entry.candidates.values()])
+            speeds = functools.partial(_find_speeds, candidate, note)
+            entry.machines[setting] = Machine(**peers.run_on_first(speeds))
+    if peers.rank == 0:
+        _warn_of_doubts([c for entry in entries for c in entry.candidates.values()])
     if path := journal.prepare():
         print_note(f"finished trials are kept in {path}: repeat the command to go on")
     results = measure_entries(entries, trainer, num_seeds)
@@ -122,7 +132,15 @@ def compare_training(
             variants, labels, entries, results, strict=True
         )
     ]
-    return Comparison(target, settings, path, rows)
+    return 0 if peers.rank else Comparison(target, settings, path, rows)
+
+
+def _find_speeds(candidate: Candidate, note: LogFn) -> dict[str, Any]:
+    with keep_precision():
+        set_precision(candidate.scheme.train.precision)
+        machine = find_machine(candidate.scheme, note)
+    assert machine is not None
+    return asdict(machine)
 
 
 def _number_repeats(labels: Sequence[str]) -> list[str]:

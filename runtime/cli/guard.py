@@ -57,13 +57,13 @@ def run_guarded(
 
     Args:
         command: Command whose callback returns an exit code, or None for success.
-        arguments: Command-line arguments, without the program name.
+        arguments: Command-line arguments, without the program name. `obj` has them.
         tracebacks: Live list from `capture_tracebacks`, to include in bug reports.
     """
     try:
         # In standalone mode, click would handle exceptions and exit by itself.
         exit_code = command.main(
-            list(arguments), prog_name="diamondc", standalone_mode=False
+            list(arguments), prog_name="diamondc", standalone_mode=False, obj=arguments
         )
         # Surface write errors now, while they can still be handled.
         sys.stdout.flush()

@@ -9,7 +9,6 @@ programs and are replaced individually.
 
 import json
 import math
-import socket
 import sys
 from pathlib import Path
 from typing import Any
@@ -124,7 +123,7 @@ def _parse_resources(
     "--restarts",
     "max_restarts",
     type=click.IntRange(min=0),
-    default=3,
+    default=options.DEFAULT_RESTARTS,
     show_default=True,
     metavar="N",
     help="Restart all processes from the last checkpoint when one is lost, at most N "
@@ -294,18 +293,13 @@ def _supervise_workers(
     """Runs `diamondc *command` in local workers, restarting them after failures."""
     from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
 
-    interface = args.interface
-    if interface is None:
-        # The loopback interface is `lo` on Linux and `lo0` on macOS.
-        names = [name for _, name in socket.if_nameindex()]
-        interface = next((name for name in names if name.startswith("lo")), names[0])
     rejoin_seconds = args.rejoin_seconds or DEFAULT_REJOIN_SECONDS
     config = LaunchConfig(
         command=[sys.executable, *DIAMONDC_ARGS, *command],
         num_hosts=args.hosts.maximum,
         devices_per_host=devices_per_host,
         run_dir=run_dir,
-        interface=interface,
+        interface=args.interface,
         heartbeat_timeout=args.heartbeat_timeout,
         stall_timeout=args.patience_seconds,
         max_restarts=args.max_restarts,

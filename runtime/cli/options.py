@@ -66,6 +66,7 @@ out = click.option(
     "scheme's name.",
 )
 
+DEFAULT_RESTARTS = 3
 DEFAULT_HEARTBEAT_SECONDS = 30
 
 heartbeat = click.option(

@@ -7,15 +7,18 @@ or by the *supervisor* of `diamondc launch`, which monitors it through a heartbe
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure, report_reason
+from diamond.runtime.cli.launch_options import DIAMONDC_ARGS
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
 from diamond.runtime.processes import ALONE, Peers
@@ -160,9 +163,35 @@ OPTIONS = (
 )
 
 
-def process_options(command: Callable[..., None]) -> Callable[..., None]:
+def process_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Decorator that adds `OPTIONS`, which are the fields of `ProcessOptions`."""
     # Decorators apply bottom-up, so reversing preserves the order in the help.
     for option in reversed(OPTIONS):
         command = option(command)
     return command
+
+
+hosts = click.option(
+    "--hosts",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Processes to start, as launch does, each with an equal part of every mesh.",
+)
+
+
+def join_hosts(values: dict[str, Any], run_id: str, out: Path, size: int) -> Peers:
+    """Joins the peers, or runs the command on `--hosts` (`size` devices) and exits."""
+    context, count = click.get_current_context(), values.pop("hosts")
+    process = ProcessOptions(**values)
+    if count is None or process.supervisor_pid is not None:
+        heartbeat = context.with_resource(process.report_to_supervisor())
+        return process.join(run_id, heartbeat)
+    if process.coordinator or process.num_processes or process.process_id is not None:
+        raise SetupError("--hosts starts its own processes: omit it to join others")
+    from diamond.runtime.supervisor import LaunchConfig, supervise
+
+    command = [sys.executable, *DIAMONDC_ARGS, *context.obj]
+    watch = process.interface, process.heartbeat_timeout, None, options.DEFAULT_RESTARTS
+    share = max(size // count, 1)
+    supervise(LaunchConfig(command, count, share, out, *watch, origin="the journal"))
+    raise click.exceptions.Exit

@@ -5,17 +5,16 @@ import functools
 import math
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Best, Range
-from diamond.dsl.vocabulary.vary import shorten_path
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_diagnostics, print_json, print_note
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
+from diamond.runtime.cli.process import hosts, join_hosts, process_options
 from diamond.runtime.failures import InvalidSchemeError
 
 if TYPE_CHECKING:
@@ -101,6 +100,8 @@ def _parse_metric(
 @options.overrides
 @plugins
 @options.output_format
+@hosts
+@process_options
 def sweep(
     files: tuple[str, ...],
     seconds: float,
@@ -110,10 +111,11 @@ def sweep(
     out: Path,
     overrides: tuple[str, ...],
     output_format: str,
+    **process: Any,
 ) -> int:
     """Search the values in a scheme's `vary` block by training.
 
-    Trials run one after the other in this process. Those that differ only in numbers of
+    Trials run one after the other, on all --hosts. Those that differ only in numbers of
     the optimizer share one compiled program. The command ends with a table, a picture
     and the `diamondc run` of the best trial. After a kill, the same command goes on.
     A value that --set gives does not vary.
@@ -123,45 +125,29 @@ def sweep(
 
     The exit code is 1 if every trial of a scheme diverged or failed.
     """
-    from diamond.dsl.holes import load_varied
-    from diamond.dsl.syntax.source_file import read_source
-
-    loaded = []
-    for file in files:
-        source = read_source(file)
-        start = load_varied(source, overrides)
-        print_diagnostics(start.warnings, source)
-        fixed = {shorten_path(text.partition("=")[0].strip()) for text in overrides}
-        domains = tuple(
-            d for d in start.scheme.vary if shorten_path(d.path) not in fixed
-        )
-        if refusals := list_objections(start.scheme, "sweep"):
-            raise InvalidSchemeError("\n".join(f"{file}: {x}" for x in refusals))
-        if not domains and len(files) == 1:
-            raise InvalidSchemeError(
-                f"{file} has nothing to search: use `diamondc run`, or add a block "
-                "such as `vary { train.optimizer.lr = 1e-4 .. 1e-1 log }`"
-            )
-        is_endless = any(isinstance(domain, Range) for domain in domains)
-        if is_endless and seconds == math.inf and max_trials is None:
-            raise click.UsageError("say how long to search: --for 2h, or --trials 16")
-        loaded.append((source, overrides, start, domains))
-
     with freeze_imports():
+        from diamond.dsl.syntax.source_file import read_source
         from diamond.runtime.comparison.identity import hash_plugins
-        from diamond.runtime.devices import prepare_devices
         from diamond.runtime.sweeps.report import describe_search, search_to_json
         from diamond.runtime.sweeps.run import count_most_devices, run_sweep
-        from diamond.runtime.sweeps.search import Options, Search, Subject
+        from diamond.runtime.sweeps.search import Options, Search, load_subject
+        from diamond.runtime.training.trial import prepare_trials
 
-    subjects = [Subject(*parts) for parts in loaded]
-    # XLA fixes the number of devices when it starts. `bf16` sets no global flag.
-    prepare_devices(max(map(count_most_devices, subjects)), precision="bf16")
+    subjects = [load_subject(read_source(x), overrides, len(files) == 1) for x in files]
+    is_endless = any(isinstance(d, Range) for each in subjects for d in each.domains)
+    if is_endless and seconds == math.inf and max_trials is None:
+        raise click.UsageError("say how long to search: --for 2h, or --trials 16")
+    size = max(map(count_most_devices, subjects))
+    peers = join_hosts(process, f"a sweep of {len(files)} in {out.name}", out, size)
+    prepare_trials(size, peers)
     plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
-    shared = Options(out, criterion, max_trials, prunes, hash_plugins(plugin_files))
-    note_once = functools.cache(print_note)  # Every trial would repeat its warnings.
+    code = hash_plugins(plugin_files)
+    shared = Options(out, criterion, max_trials, prunes, code, peers)
+    # Every trial and process would repeat its warnings.
+    note_once = functools.cache(lambda text: None if peers.rank else print_note(text))
     searches = []
     for subject in subjects:
+        print_diagnostics(() if peers.rank else subject.start.warnings, subject.source)
         try:
             searches.append(Search(subject, shared, note_once))
         except InvalidSchemeError as error:
@@ -170,13 +156,16 @@ def sweep(
         note_once("warning: gains in different metrics are compared: choose a --metric")
     run_sweep(searches, seconds, note_once)
 
-    results = [(search, plugin_files, _draw(search)) for search in searches]
-    if output_format == "json":
-        print_json([search_to_json(*result) for result in results])
-    else:
-        click.echo("\n\n".join(describe_search(*result) for result in results))
-    statuses = ({trial.status for trial in search.trials} for search in searches)
-    return int(any(each and each <= {"diverged", "failed"} for each in statuses))
+    def report() -> int:
+        results = [(search, plugin_files, _draw(search)) for search in searches]
+        if output_format == "json":
+            print_json([search_to_json(*result) for result in results])
+        else:
+            click.echo("\n\n".join(describe_search(*result) for result in results))
+        statuses = ({trial.status for trial in search.trials} for search in searches)
+        return int(any(each and each <= {"diverged", "failed"} for each in statuses))
+
+    return peers.run_on_first(report)
 
 
 def _draw(search: "Search") -> Path | None:

@@ -27,6 +27,7 @@ from diamond.dsl.vocabulary import (
     Ternary,
 )
 from diamond.dsl.vocabulary.redundancy import Redundancy
+from diamond.runtime.data import LocalDataset
 from diamond.runtime.data.dataset import no_log
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import InvalidSchemeError
@@ -108,7 +109,9 @@ class ToTarget:
         """Returns the curve, or raises as `check_measurable` does."""
         check_measurable(session, self.target)
         train, engine = session.scheme.train, open_engine(session)
-        held_out = session.data.held_out()
+        data, held_out = session.data, session.data.held_out()
+        if session.peers.num_processes > 1:
+            data = LocalDataset(data, engine.rows)
 
         def judge(state: Any) -> float:
             metrics = engine.evaluate(state, held_out).overall
@@ -118,7 +121,7 @@ class ToTarget:
 
         points: list[Point] = []
         state = engine.init(jax.random.key(train.seed))
-        steps = iter_steps(engine, session.data, state, self.steps or train.steps)
+        steps = iter_steps(engine, data, state, self.steps or train.steps)
         with contextlib.closing(steps):
             judges = (partial(judge, step.state) for step in steps)
             for point in follow(judges, self.target, self.spacing):

@@ -34,6 +34,8 @@ def hash_training(
     train, fingerprint = session.scheme.train, session.data.fingerprint
     run = describe_run(session.scheme, "mesh", fingerprint.digests, session.user_parts)
     del run["fields"]["train.seed"], run["versions"]["python"]
+    # Stored digests have this number. Raise it only if a release trains differently.
+    run["versions"]["diamondc"] = "0.2.0"
     # The digests cover only the shapes of files that are read lazily.
     files = [file.path for file in fingerprint.files.values()]
     if train.pretrained is not None:
@@ -42,14 +44,12 @@ def hash_training(
     parts = [
         *(run["fields"], run["versions"], jax.default_backend()),
         *(train.steps, train.accumulate, repr(train.metrics)),
-        *(
-            fingerprint.checksums,
-            held_out or hash_held_out(session),
-            hash_files(files),
-            code,
-        ),
+        *(fingerprint.checksums, held_out or hash_held_out(session)),
+        *(hash_files(files), code),
     ]
-    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
+    digest = hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
+    # Processes differ if each holds the files of its own site.
+    return "".join(dict.fromkeys(session.peers.all_gather(digest)))
 
 
 def hash_held_out(session: Session) -> str:

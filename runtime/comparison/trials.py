@@ -30,6 +30,7 @@ from diamond.runtime.comparison.identity import hash_held_out, hash_training
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.devices import keep_precision
+from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.training.session import Session, open_session
 from diamond.runtime.training.trial import run_trial
 
@@ -98,12 +99,14 @@ class Trainer:
         journal: Has the finished trials.
         note: Receives the progress.
         code: A digest of the user's Python files.
+        peers: All train each trial, unless the first one's journal has it.
     """
 
     target: Target
     journal: Journal
     note: LogFn = no_log
     code: str = ""
+    peers: Peers = ALONE
     # Only the latest is kept, since a session holds its data and its program.
     _latest: tuple[str, Session] | None = field(default=None, init=False)
     _trials: dict[tuple[str, int], Trial] = field(default_factory=dict, init=False)
@@ -115,7 +118,7 @@ class Trainer:
             Failure: As for `open_session` and `check_measurable`.
         """
         with keep_precision():
-            session = open_session(scheme, root, note=self.note)
+            session = open_session(scheme, root, peers=self.peers, note=self.note)
             check_measurable(session, self.target)
             shapes = session.data.example_shapes()
             is_here = scheme.device in (None, "measured")
@@ -132,7 +135,7 @@ class Trainer:
         # The target belongs to the key because it decides which steps are evaluated.
         key = ("curve", candidate.digest, seed, *self.target, *SPACING)
         name = f"{candidate.label}, seed {seed}"
-        points = _read_points(self.journal.get(key))
+        points = _read_points(self.peers.run_on_first(lambda: self.journal.get(key)))
         source = " (from the journal)" if points else ""
         if not points:
             points = self._train(candidate, seed, name)
@@ -153,7 +156,8 @@ class Trainer:
         def open_trial() -> Session:
             if self._latest is None or self._latest[0] != candidate.digest:
                 self._latest = None
-                self._latest = candidate.digest, open_session(candidate.scheme, root)
+                session = open_session(candidate.scheme, root, peers=self.peers)
+                self._latest = candidate.digest, session
             return reseed(self._latest[1], seed, root)
 
         def report(step: int, value: float) -> None:

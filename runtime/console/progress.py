@@ -64,6 +64,9 @@ class Progress:
     ) -> None:
         """Called with the mean loss and throughput since the previous call."""
 
+    def report_evaluation(self, step: int, metrics: dict[str, float]) -> None:
+        """Called in every process with the held-out metrics."""
+
     def show_activity(self, activity: str) -> AbstractContextManager[None]:
         """Returns a context that wraps slow one-off work, such as `"compiling"`."""
         return contextlib.nullcontext()

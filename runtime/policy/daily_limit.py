@@ -168,6 +168,29 @@ def check_total_bytes(
     _check_total(policy, plan.steps, *_count_run_bytes(scheme, plan, evaluates))
 
 
+def allows_extra_evaluations(scheme: Scheme) -> bool:
+    """Whether trials may add evaluations, which send metrics and perhaps the model."""
+    return scheme.policy is None
+
+
+def check_varied(scheme: Scheme, paths: Iterable[str]) -> None:
+    """Refuses to vary a policy, or the rows whose statistics could be subtracted."""
+    for path in paths if scheme.policy else ():
+        if path.startswith(("policy", "data", "train.seed")) and path != "data.batch":
+            raise InvalidSchemeError(
+                f"`{path}` cannot vary under a `policy`, which needs the same limits "
+                "and rows in all trials: remove it from `vary`"
+            )
+
+
+def find_quota_share(scheme: Scheme, plan: Plan) -> tuple[float, float]:
+    """Returns the bytes that a trial takes of a policy's total, and that total."""
+    if scheme.policy is None or scheme.policy.bytes is None:
+        return 0, float("inf")
+    check_total_bytes(scheme, plan, scheme.policy, evaluates=True)
+    return _count_run_bytes(scheme, plan, True)[0], scheme.policy.bytes
+
+
 def _count_run_bytes(scheme: Scheme, plan: Plan, evaluates: bool) -> tuple[float, int]:
     """Returns what a site of a mesh sends in all, and how much of it to evaluate."""
     axis = find_inter_site_axis(scheme)

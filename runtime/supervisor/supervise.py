@@ -47,23 +47,25 @@ class LaunchConfig:
         num_hosts: Number of worker processes when none is lost.
         devices_per_host: Number of devices that each worker uses.
         run_dir: The run directory.
-        interface: Network interface for CPU collectives.
+        interface: Network interface for CPU collectives, or None for loopback.
         heartbeat_timeout: Seconds of silence after which a worker counts as frozen.
         stall_timeout: Seconds without a step before the run counts as stuck, or None
             for no limit.
         max_restarts: Maximum number of restarts after failures.
         elastic: Settings for continuing on fewer hosts, or None to require all.
+        origin: Where a restart goes on if `run_dir` has no checkpoint.
     """
 
     command: Sequence[str]
     num_hosts: int
     devices_per_host: int
     run_dir: Path
-    interface: str
+    interface: str | None
     heartbeat_timeout: int
     stall_timeout: float | None
     max_restarts: int
     elastic: ElasticConfig | None = None
+    origin: str = "the beginning, since there is no checkpoint"
 
 
 def supervise(config: LaunchConfig) -> None:
@@ -117,9 +119,8 @@ def supervise(config: LaunchConfig) -> None:
                 with contextlib.suppress(OSError, SetupError):
                     stack.enter_context(hold_lock(run_dir, RESTART_LOCK))
             delay_seconds = backoff.record_failure(cause.step)
-            origin = "the beginning, since there is no checkpoint"
-            if RunDirectory(run_dir).list_saved_steps():
-                origin = "the last checkpoint"
+            is_saved = RunDirectory(run_dir).list_saved_steps()
+            origin = "the last checkpoint" if is_saved else config.origin
             report.print_note(
                 f"{summary}; restarting {hosts} in {delay_seconds:.0f} s from {origin} "
                 f"({format_count(restarts_left, 'restart')} left)"
@@ -171,7 +172,10 @@ def _start_workers(
             # does, the attempt fails and the next one gets a new port.
             _, port = listener.getsockname()
         command += ["--coordinator", f"127.0.0.1:{port}"]
-        command += ["--interface", config.interface]
+        # The loopback interface is `lo` on Linux and `lo0` on macOS.
+        names = [name for _, name in socket.if_nameindex()]
+        loopback = next((name for name in names if name.startswith("lo")), names[0])
+        command += ["--interface", config.interface or loopback]
         command += ["--heartbeat", str(config.heartbeat_timeout)]
     workers: list[Worker] = []
     with tempfile.TemporaryDirectory(prefix="diamondc-") as heartbeat_dir:

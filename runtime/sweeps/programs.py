@@ -5,16 +5,15 @@ Unlike members side by side, that needs no more devices or memory than one run, 
 trial that ends early leaves its time to the next.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from diamond.dsl.vocabulary import Call, Scheme
 from diamond.dsl.vocabulary.optax.varied import can_vary_in_state, find_number
 from diamond.dsl.vocabulary.regime import find_regime
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.policy.daily_limit import allows_extra_evaluations
 from diamond.runtime.tasks.varied import vary_task
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import Session
 from diamond.runtime.training.trial import share_program
 
 # A session holds its data as well as its program.
@@ -27,8 +26,10 @@ NUMBERS_FIELD = "numbers that a sweep keeps in the optimizer"
 class Programs:
     """The latest sessions of one search."""
 
-    def __init__(self, root: Path, paths: Sequence[str], note: LogFn) -> None:
-        self._root, self._paths, self._note = root, paths, note
+    def __init__(
+        self, open_scheme: Callable[..., Session], paths: Sequence[str]
+    ) -> None:
+        self._open, self._paths = open_scheme, paths
         self._sessions: dict[Scheme, Session] = {}
 
     def prepare(self, scheme: Scheme) -> Session:
@@ -49,7 +50,7 @@ class Programs:
         if shared is None:
             if len(self._sessions) >= MAX_KEPT:
                 del self._sessions[next(iter(self._sessions))]
-            shared = open_session(scheme, self._root, note=self._note)
+            shared = self._open(scheme)
             try:
                 task = vary_task(shared.task, optimizer, numbers)
             except ValueError:  # An own optimizer needs one of them as a constant.
@@ -61,6 +62,7 @@ class Programs:
         # `keep` and `stop` depend on the evaluations, so theirs stay as they are.
         # Passes end when the model has converged, which may be long before `steps`.
         is_unpaced = find_regime(scheme.model).step_reads_all_rows
+        is_unpaced |= not allows_extra_evaluations(scheme)
         if not (train.evaluate or train.keep or train.stop or is_unpaced):
             train = replace(train, evaluate=-(-train.steps // NUM_EVALUATIONS))
         parts = {NUMBERS_FIELD: ", ".join(numbers)} if numbers else {}

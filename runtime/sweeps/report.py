@@ -69,7 +69,8 @@ def describe_search(
         notes.append(["its model", str(search.find_run(best))])
         notes += [["note", text] for text in _describe_edges(search, best)]
     if last := next((t for t in search.trials if t.status == "paused"), None):
-        notes.append(["paused", f"{search.find_run(last)}: raise --for to go on"])
+        way_out = last.reason or "raise --for"
+        notes.append(["paused", f"{search.find_run(last)}: {way_out} to go on"])
     if picture:
         notes.append(["picture", str(picture)])
     body = [f"  {line}" for line in (*lines, "", *format_table(notes))]

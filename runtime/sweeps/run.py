@@ -4,17 +4,22 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from diamond.dsl.syntax.tree_builder import parse_number
 from diamond.dsl.vocabulary import Choice
 from diamond.dsl.vocabulary.vary import Range
+from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.devices import keep_precision, set_precision
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.storage.lock import hold_lock
 from diamond.runtime.sweeps.search import Search, Subject
 from diamond.runtime.sweeps.shares import History, choose_next
 from diamond.runtime.sweeps.slices import Slice
 from diamond.runtime.sweeps.trial import Trial
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.run import run_session
 
 # A slice ends with a checkpoint, so a kill loses no more than this.
 MAX_SLICE_SECONDS = 600.0
@@ -37,32 +42,52 @@ def run_sweep(
     Raises:
         SetupError: If a directory cannot be used, or another sweep is using it.
     """
+    peers, longest = searches[0].options.peers, MAX_SLICE_SECONDS
+    if len(searches) > 1:
+        longest = min(longest, seconds / len(searches) / MIN_SLICES)
+
+    def find_due() -> Search | None:
+        due = [search for search in searches if search.has_work]
+        histories = [search.history for search in due]
+        return due[choose(histories, [x.seconds for x in due])] if due else None
+
+    def find_slice() -> tuple[int, int, dict[str, str], float] | None:
+        left = seconds - sum(search.seconds for search in searches)
+        while left > 0 and (due := find_due()):
+            if trial := due.find_next():
+                return searches.index(due), trial.number, trial.values, left
+        return None
+
+    def is_outbid() -> bool:
+        return find_due() is not current
+
     with contextlib.ExitStack() as stack:
         for search in searches:
-            _claim(search, searches, stack)
+            peers.run_on_first(partial(_claim, search, searches, stack))
             ended = sum(trial.status != "paused" for trial in search.trials)
             more = f"{ended} have ended" if ended else "repeat the command to go on"
             note(f"{search.name}: trials are kept in {search.directory}; {more}")
+        while order := peers.run_on_first(find_slice):
+            index, number, values, left = order
+            current = searches[index]
+            trial = Trial(number, values) if peers.rank else current.trials[-1]
+            Slice(current, trial, note, min(left, longest), is_outbid, clock).run()
+            if trial.status != "paused":
+                note(f"{current.name}: {_describe_end(current, trial)}")
 
-        def find_due() -> Search | None:
-            due = [search for search in searches if search.has_work]
-            histories = [search.history for search in due]
-            return due[choose(histories, [x.seconds for x in due])] if due else None
 
-        longest = MAX_SLICE_SECONDS
-        if len(searches) > 1:
-            longest = min(longest, seconds / len(searches) / MIN_SLICES)
-        while (left := seconds - sum(search.seconds for search in searches)) > 0:
-            if (current := find_due()) is None:
-                break
-            if trial := current.find_next():
-
-                def is_outbid(current: Search = current) -> bool:
-                    return find_due() is not current
-
-                Slice(current, trial, note, min(left, longest), is_outbid, clock).run()
-                if trial.status != "paused":
-                    note(f"{current.name}: {_describe_end(current, trial)}")
+def open_best(search: Search) -> TrainingResult | None:
+    """Gives all processes the trials, and returns the finished run of the best."""
+    peers = search.options.peers
+    rows = peers.run_on_first(lambda: [trial.to_json() for trial in search.trials])
+    search.trials = [Trial(**row | {"points": dict(row["points"])}) for row in rows]
+    if (best := search.best) is None:
+        return None
+    with keep_precision():
+        session = search.programs.prepare(search.subject.load(best))
+        set_precision(session.scheme.train.precision)
+        out = search.find_run(best)
+        return run_session(session, out, NoProgress(), ledger_dir=out.parent)
 
 
 def _claim(

@@ -13,24 +13,32 @@ import math
 import re
 import shutil
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.holes import load_varied
 from diamond.dsl.load import LoadResult, load_source
+from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Best, Scheme
 from diamond.dsl.vocabulary.evaluation import is_lower_better
-from diamond.dsl.vocabulary.vary import Choice, Domain
+from diamond.dsl.vocabulary.vary import Choice, Domain, shorten_path
 from diamond.runtime.comparison.curves import Target, check_measurable
 from diamond.runtime.comparison.identity import hash_files, hash_held_out, hash_training
 from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.devices import keep_precision
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.monitoring.status import read_run_info
+from diamond.runtime.policy.daily_limit import check_varied
+from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.storage.run_layout import JOURNAL_FILE, TRIAL_PREFIX, RunDirectory
 from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.trial import Trial, read_trial
+from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.training.session import open_session
 
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.proposals import Proposer
@@ -60,6 +68,22 @@ class Subject(NamedTuple):
         return load_source(self.source, overrides, self.start.scheme.vary).scheme
 
 
+def load_subject(source: Source, overrides: tuple[str, ...], is_alone: bool) -> Subject:
+    """Loads a file, and checks that it can be searched, alone or among others."""
+    start, file = load_varied(source, overrides), source.name
+    fixed = {shorten_path(text.partition("=")[0].strip()) for text in overrides}
+    domains = tuple(d for d in start.scheme.vary if shorten_path(d.path) not in fixed)
+    if refusals := list_objections(start.scheme, "sweep"):
+        raise InvalidSchemeError("\n".join(f"{file}: {x}" for x in refusals))
+    if not domains and is_alone:
+        raise InvalidSchemeError(
+            f"{file} has nothing to search: use `diamondc run`, or add a block "
+            "such as `vary { train.optimizer.lr = 1e-4 .. 1e-1 log }`"
+        )
+    check_varied(start.scheme, (domain.path for domain in domains))
+    return Subject(source, overrides, start, domains)
+
+
 class Options(NamedTuple):
     """What all searches of a sweep share.
 
@@ -69,6 +93,8 @@ class Options(NamedTuple):
         max_trials: The most trials of each, if they are limited.
         prunes: Whether trials that lag behind are ended.
         code: A digest of the user's Python files.
+        peers: All train each trial. The first alone decides, and keeps the journal.
+        parts: Replace those of the scheme, as `data` does.
     """
 
     out: Path
@@ -76,6 +102,9 @@ class Options(NamedTuple):
     max_trials: int | None = None
     prunes: bool = True
     code: str = ""
+    peers: Peers = ALONE
+    parts: UserParts = NO_USER_PARTS
+    data: Dataset | None = None
 
 
 class Search:
@@ -99,7 +128,9 @@ class Search:
         self._is_exhausted = False
 
         root = Path(subject.source.name).parent
-        self.programs = Programs(root, [d.path for d in subject.domains], note)
+        own = partial(open_session, user_parts=options.parts, user_data=options.data)
+        opener = partial(own, root=root, peers=options.peers, note=note)
+        self.programs = Programs(opener, [d.path for d in subject.domains])
         with keep_precision(), source_map.locate_errors():
             session = self.programs.prepare(scheme)
             check_measurable(session, Target(0, self.metric))
@@ -108,17 +139,11 @@ class Search:
         # These decide how a run ends, although not what it computes at a step.
         train = session.scheme.train
         rules = train.seed, train.evaluate, train.keep, train.stop, train.non_finite
-        parts = [
-            training,
-            self.metric,
-            self.sign,
-            options.prunes,
-            rules,
-            subject.domains,
-        ]
-        parts.append(_hash_listed_files(subject.domains, root))
+        parts = [training, self.metric, self.sign, options.prunes, rules]
+        parts += [subject.domains, _hash_listed_files(subject.domains, root)]
         digest = hashlib.sha256(json.dumps(parts, default=repr).encode()).hexdigest()
-        self.directory = options.out / f"{scheme.name}-{digest[:6]}"
+        name = options.peers.run_on_first(lambda: f"{scheme.name}-{digest[:6]}")
+        self.directory = options.out / name
 
     def open_journal(self) -> None:
         """Reads the trials of earlier commands. The directory must be locked."""
@@ -166,7 +191,7 @@ class Search:
     def has_work(self) -> bool:
         """Whether a trial is paused, or another may start."""
         if self.trials and self.trials[-1].status == "paused":
-            return True
+            return not self._is_exhausted
         trained = sum(trial.status != "failed" for trial in self.trials)
         is_full = trained >= (self.options.max_trials or math.inf)
         is_full |= bool(self.trials) and self._proposer is None
@@ -193,6 +218,16 @@ class Search:
         self.trials.append(trial)
         self.keep(trial)
         return trial
+
+    def charge(self, trial: Trial, size: float, limit: float) -> str | None:
+        """Books the bytes that a trial will send, or ends the search and says why."""
+        sent = sum(self._journal.get(("bytes", n)) or 0 for n in range(1, trial.number))
+        if sent + size > limit:
+            self._is_exhausted = True
+            return f"raise the policy's `bytes` above {format_bytes(sent + size)}"
+        if size:
+            self._journal.put(("bytes", trial.number), size)
+        return None
 
     def add_value(self, value: float, seconds: float) -> None:
         """Extends the history by an evaluation, `seconds` after the one before."""

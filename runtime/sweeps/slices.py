@@ -6,13 +6,21 @@ saves and resumes as it would under `diamondc run`.
 
 import contextlib
 import math
+import threading
 import time
 from collections.abc import Callable, Iterator
 
 from diamond.runtime.comparison.identity import hash_held_out
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.failures import RunInterruptedError
+from diamond.runtime.failures import (
+    InvalidSchemeError,
+    RunError,
+    RunInterruptedError,
+    SetupError,
+)
+from diamond.runtime.policy.daily_limit import find_quota_share
+from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.training.run import run_session
@@ -25,6 +33,8 @@ GRACE = 1 / 3
 # A slice lasts so many times as long as resuming took, if it is the shares that end it.
 LEAST_PAYOFF = 20
 PROGRESS_SECONDS = 10
+# So long a process in which a trial has failed waits for it to fail in the others.
+FAILURE_SECONDS = 120
 
 
 class _PrunedError(Exception):
@@ -53,7 +63,11 @@ class Slice(Progress):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._search, self._trial, self._note = search, trial, note
-        self._is_outbid, self._clock = is_outbid, clock
+        self._is_outbid, self._clock, self._peers = (
+            is_outbid,
+            clock,
+            search.options.peers,
+        )
         now = self._counted = self._noted = clock()
         self._deadline = now + max_seconds
         self._resuming_since = self._training_since = self._earliest_pause = now
@@ -62,30 +76,45 @@ class Slice(Progress):
 
     def run(self) -> None:
         """Trains. Whatever is wrong with the trial's values becomes its result."""
+        channel = self._peers.open_channel()
         try:
             outcome = run_trial(self._open, self._train)
         except BaseException:
             self._keep()
             raise
         self._end(outcome)
-        if self._signal is not None:  # The trial ended before the loop could stop.
-            raise RunInterruptedError(
-                f"stopped after trial {self._trial.number}; rerun the command to go on",
-                signal_number=self._signal,
-            )
+        # If the trial has failed only here, the others wait in a collective for ever.
+        meeting = threading.Thread(target=channel.all_gather, args=[None], daemon=True)
+        meeting.start()
+        meeting.join(FAILURE_SECONDS if outcome.failure else None)
+        name = f"trial {self._trial.number}"
+        if meeting.is_alive():
+            raise RunError(f"{name} failed only in some processes: {outcome.reason}")
+        # The trial may have ended before the loop could stop.
+        if signal := max(channel.all_gather(self._signal or 0)):
+            text = f"stopped after {name}; rerun the command to go on"
+            raise RunInterruptedError(text, signal)
 
     def _open(self) -> Session:
-        session = self._search.programs.prepare(self._search.subject.load(self._trial))
+        scheme = self._search.subject.load(self._trial)
+        try:
+            check_process_count(scheme.mesh, self._peers.num_processes)
+        except SetupError as error:
+            raise InvalidSchemeError(str(error)) from error
+        session = self._search.programs.prepare(scheme)
         self._warn_of_doubts(session)
         return session
 
     def _train(self, session: Session) -> Outcome:
         out, metric = self._search.find_run(self._trial), self._search.metric
+        quota = self._trial, *find_quota_share(session.scheme, session.plan)
+        if refusal := self._peers.run_on_first(lambda: self._search.charge(*quota)):
+            return Outcome("paused", reason=refusal)
         _ = session.program  # Building it is no part of resuming.
         self._resuming_since = self._clock()
         try:
             result = run_session(
-                session, out, self, log=self._receive, pauses=self._should_pause
+                session, out, self, pauses=self._should_pause, ledger_dir=out.parent
             )
         except _PrunedError:
             return Outcome("pruned")
@@ -114,12 +143,14 @@ class Slice(Progress):
             return
         self._note(f"warning: the trials of {search.name} have different {subject}")
 
-    def _receive(self, numbers: dict[str, float], step: int) -> None:
-        """Takes a record of the run's log."""
+    def report_evaluation(self, step: int, metrics: dict[str, float]) -> None:
+        """Ends the trial in all processes if the first one prunes it."""
+        value = float(metrics.get(self._search.metric, math.nan))
+        if self._peers.run_on_first(lambda: self._receive(step, value)):
+            raise _PrunedError
+
+    def _receive(self, step: int, value: float) -> bool:
         search, trial = self._search, self._trial
-        if not any(name.startswith("evaluation/") for name in numbers):
-            return
-        value = numbers.get(f"evaluation/{search.metric}", math.nan)
         self._note_value(step, value)
         # Later points are from before a kill or a rollback.
         trial.points = {s: x for s, x in trial.points.items() if s < step}
@@ -128,10 +159,11 @@ class Slice(Progress):
         if GRACE * self._num_steps <= step < self._num_steps and (
             trial.value is not None and search.should_prune(trial)
         ):
-            raise _PrunedError
+            return True
         self._keep()
         if self._clock() >= self._earliest_pause and self._is_outbid():
             self._deadline = -math.inf
+        return False
 
     def _note_value(self, step: int, value: float) -> None:
         self._trial.step = step
@@ -165,7 +197,8 @@ class Slice(Progress):
         now = self._clock()
         self._trial.seconds += now - self._counted
         self._counted = now
-        self._search.keep(self._trial)
+        if self._peers.rank == 0:
+            self._search.keep(self._trial)
 
     def start(self, step: int, num_steps: int) -> None:
         """Notes that the state is on the devices, and how long that took."""

@@ -47,7 +47,7 @@ from diamond.runtime.training.skipped_batches import (
     EndedEarlyError,
     NonFiniteError,
 )
-from diamond.runtime.training.stop_requests import PausedError, StopRequests
+from diamond.runtime.training.stop_requests import PAUSE, PausedError, StopRequests
 
 
 def train(
@@ -243,8 +243,6 @@ class _Loop:
                     if due.saves and step < end:
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
-                    if self.schedule.pauses and self.schedule.pauses(step):
-                        self._pause(state)
             self._save_and_wait(state)
             with self.signals.exit_immediately():
                 return state, final_evaluation or self._evaluate(state)
@@ -294,6 +292,7 @@ class _Loop:
             self.restorer.restarts_comparison and step == self.restorer.resumed_step
         ):
             self.log.write_evaluation(step, metrics, site_metrics)
+        self.progress.report_evaluation(step, metrics)
         self.progress.note(f"step {step:,}: held out: {format_metrics(metrics)}")
         if (worst := find_worst_site(site_metrics)) is not None:
             summary = format_metrics(site_metrics[worst])
@@ -331,7 +330,9 @@ class _Loop:
         reason = self.stop_requests.poll(
             step, data_error, has_save_failed=self.store.has_failed
         )
-        if reason is None:
+        if reason == PAUSE and step < self.schedule.total_steps:
+            self._pause(state)
+        if reason is None or reason == PAUSE:
             return
         self._save_and_wait(state)
         if isinstance(reason, str):

@@ -47,6 +47,7 @@ def run_session(
     policies: Mapping[Path, Policy] | None = None,
     profile: bool = False,
     pauses: Callable[[int], bool] | None = None,
+    ledger_dir: Path | None = None,
 ) -> TrainingResult:
     """Trains a session, resuming from the latest checkpoint in `out` if there is one.
 
@@ -63,6 +64,7 @@ def run_session(
             own, keyed by the file that records their usage. See `DailyLimit`.
         profile: Whether to write JAX's trace of a few steps to the run directory.
         pauses: See `TrainingSchedule`.
+        ledger_dir: Has the ledger of the scheme's policy, if several runs share it.
 
     Returns:
         The result of training, with `student` set if an ensemble was distilled.
@@ -80,7 +82,7 @@ def run_session(
         )
     if may_resize:
         check_partition(scheme)
-    policies = collect_policies(scheme, out, policies or {})
+    policies = collect_policies(scheme, ledger_dir or out, policies or {})
     min_loss_steps = 1
     if peers.num_processes > 1:
         # Building the program is collective, and only some sites may have a policy that
@@ -107,7 +109,7 @@ def run_session(
         may_change=may_change,
         counts_epochs=session.counts_epochs,
         profiles=profile,
-        pauses=pauses,
+        pauses=None if policies else pauses,  # It would send the model out of turn.
     )
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)
     steps, stop = scheme.train.steps, scheme.train.stop

@@ -36,7 +36,7 @@ class TrainingSchedule:
         counts_epochs: Whether `total_steps` stands for so many batches of examples.
         profiles: Whether to write JAX's trace of a few steps to the run directory.
         min_loss_steps: Fewest steps whose mean loss a policy lets leave this process.
-        pauses: Asked after each step whether to save and stop, in a single process.
+        pauses: Asked after each step whether all processes should save and stop.
     """
 
     total_steps: int

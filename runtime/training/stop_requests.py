@@ -27,6 +27,7 @@ class _StopReason(enum.IntEnum):
     SAVE_FAILED = -2
 
 
+PAUSE = -3
 _PEER_STOP_MESSAGES: dict[int, str] = {
     _StopReason.DATA_FAILED: "another process can no longer read its data",
     _StopReason.QUOTA_EXCEEDED: "another site has reached its daily traffic limit",
@@ -50,7 +51,7 @@ class StopRequests:
         """Returns why all processes stop after `step`. Must be called after every step.
 
         Returns:
-            The number of a signal, the text of a failure, or None to go on.
+            The number of a signal, the text of a failure, `PAUSE`, or None to go on.
         """
         quota_error = self.schedule.reserve_bytes(step)
         reason = self.signals.signal_number
@@ -62,6 +63,8 @@ class StopRequests:
             reason = _StopReason.QUOTA_EXCEEDED
         if reason is None and has_save_failed:
             reason = _StopReason.SAVE_FAILED
+        if reason is None and self.schedule.pauses and self.schedule.pauses(step):
+            reason = PAUSE
         reason = self._decide(step, reason)
         if reason is not None and reason in _PEER_STOP_MESSAGES:
             return str(data_error or quota_error or _PEER_STOP_MESSAGES[reason])

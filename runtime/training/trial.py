@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.program import Program
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.runtime.devices import keep_precision, set_precision
+from diamond.runtime.devices import keep_precision, prepare_devices, set_precision
 from diamond.runtime.failures import (
     DataError,
     Failure,
@@ -20,6 +20,8 @@ from diamond.runtime.failures import (
     explain_out_of_memory,
     is_out_of_memory,
 )
+from diamond.runtime.processes import Peers
+from diamond.runtime.processes.placement import share_gpus
 from diamond.runtime.sums.contract import FitError
 from diamond.runtime.system.plugin_errors import as_plugin_failure
 from diamond.runtime.training.session import Session
@@ -76,6 +78,13 @@ def share_program(
     return _SharingSession(**values | changes, shared=shared, numbers=numbers or {})
 
 
+def prepare_trials(num_devices: int, peers: Peers) -> None:
+    """Starts XLA, which fixes the number of devices, for the largest mesh."""
+    if (count := peers.num_processes) > 1:
+        share_gpus(peers, num_devices // count)
+    prepare_devices(num_devices, precision="bf16", num_processes=count)  # sets no flag
+
+
 def run_trial(
     open_trial: Callable[[], Session], until: Callable[[Session], Outcome]
 ) -> Outcome:
@@ -105,20 +114,14 @@ def run_trial(
 
 
 def _blame_settings(error: Exception) -> Outcome | None:
-    match error:
-        case DivergedError():
-            return Outcome("diverged", (), error.reason, RunError)
-        case EndedEarlyError():
-            return Outcome("failed", (), error.reason, RunError)
-        case SchemeError():
-            first = next(d for d in error.diagnostics if d.severity == "error")
-            reason = f"{first.code}: {first.message}"
-            return Outcome("failed", (), reason, InvalidSchemeError)
-        case InvalidSchemeError():
-            return Outcome("failed", (), str(error), InvalidSchemeError)
-        # The loop has its own error for data that it could read and no longer can.
-        case DataError() | FitError():
-            return Outcome("failed", (), str(error), RunError)
-    if is_out_of_memory(error):
-        return Outcome("failed", (), str(error) or "out of memory", RunError)
-    return None
+    if isinstance(error, SchemeError):
+        first = next(d for d in error.diagnostics if d.severity == "error")
+        error = InvalidSchemeError(f"{first.code}: {first.message}")
+    # The loop has its own error for data that it could read and no longer can.
+    blamed = DivergedError | EndedEarlyError | InvalidSchemeError | DataError | FitError
+    if not (isinstance(error, blamed) or is_out_of_memory(error)):
+        return None
+    status: Status = "diverged" if isinstance(error, DivergedError) else "failed"
+    reason = getattr(error, "reason", str(error)) or "out of memory"
+    kind = InvalidSchemeError if isinstance(error, InvalidSchemeError) else RunError
+    return Outcome(status, (), reason, kind)

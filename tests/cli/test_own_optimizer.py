@@ -11,7 +11,7 @@ import pytest
 import diamond
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
-from diamond.runtime.sweeps import programs
+from diamond.runtime.sweeps import search
 from tests.helpers.launching import launch
 from tests.helpers.studies import Consortium, write_scheme
 
@@ -118,7 +118,7 @@ def test_tracing_tells_what_it_does_not_suit(optimizer, call):
 @pytest.mark.slow
 def test_frozen_parameters_are_found_and_a_new_definition_counts():
     scheme = write('mine(lr = 1, mask = "head/*")')
-    tensors = programs.open_session(scheme, Path()).plan.tensors
+    tensors = search.open_session(scheme, Path()).plan.tensors
     assert [t.needs_gradient for t in tensors] == [
         "head" not in t.path for t in tensors
     ]
@@ -139,18 +139,18 @@ def test_it_trains_as_the_reference_trains_its_twin(rest):
     twin = write(f"adam(lr = {rate}, b1 = 0.5)", rest, start)
     expected = diamond.run(twin, "twin", engine="reference").metrics
     assert diamond.run(own, "own").metrics == pytest.approx(expected, abs=1e-10)
-    programs.open_session(own, Path()).certify()
+    search.open_session(own, Path()).certify()
 
 
 @pytest.mark.slow
 def test_a_sweep_shares_a_program_only_if_the_rate_takes_effect(report, monkeypatch):
-    opened, values, open_session = [], [], programs.open_session
+    opened, values, open_session = [], [], search.open_session
 
     def record(scheme, *arguments, **options):
         opened.append(scheme.train.optimizer.name)
         return open_session(scheme, *arguments, **options)
 
-    monkeypatch.setattr(programs, "open_session", record)
+    monkeypatch.setattr(search, "open_session", record)
     for name in ("adam", "mine", "injected"):
         write(f"{name}(lr = 0.1)", "vary { train.optimizer.lr = [0.1, 0.01] }")
         values.append([trial["value"] for trial in report("sweep")[0]["trials"]])

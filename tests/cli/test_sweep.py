@@ -14,7 +14,7 @@ import pytest
 
 from diamond.dsl.vocabulary import Choice
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.sweeps import programs, search, slices
+from diamond.runtime.sweeps import search, slices
 from diamond.runtime.training.saved_weights import read_weights
 
 TEXT = """\
@@ -44,13 +44,13 @@ def sweep(call):
 @pytest.fixture
 def opened(monkeypatch):
     """The schemes for which a session, and so a program, is made."""
-    schemes, open_session = [], programs.open_session
+    schemes, open_session = [], search.open_session
 
     def record(scheme, *arguments, **options):
         schemes.append(scheme)
         return open_session(scheme, *arguments, **options)
 
-    monkeypatch.setattr(programs, "open_session", record)
+    monkeypatch.setattr(search, "open_session", record)
     return schemes
 
 
@@ -234,7 +234,8 @@ def test_the_table_ends_with_the_command_of_the_best(call):
         (f"{LR} = 0.1 .. 1", ("--for", "2"), 2, "write 90s, 30min"),
         (f"{LR} = 1 .. 0.1", ("--for", "2h"), 1, "a.diamond:4:29"),
         (f"{LR} = [1]", ("--metric", "bleu"), 1, "not `bleu`"),
-        (f"{LR} = [1]", ("--set", "policy.every=1"), 1, "has a `policy`"),
+        ("train.seed = [1]", ("--set", "policy.every=1"), 1, "under a `policy`"),
+        (f"{LR} = [1]", ("--hosts=2", "--process-id=0"), 2, "starts its own"),
         (f"{LR} = [1]", ("a.diamond",), 2, "are the same search"),
         (f"{LR} = [1]", ("--out", "a.diamond/b"), 2, "cannot be used"),
     ],

@@ -30,7 +30,7 @@ def copy_feature(copy_release):
 
 @pytest.fixture
 def copy_trials(copy_feature, monkeypatch):
-    """Copies trials, and reports the versions that trained them.
+    """Copies trials, and reports the versions of the libraries that trained them.
 
     Their digests include those versions on purpose, so that an upgrade trains anew.
     All else in a digest is computed by the code under test.
@@ -38,7 +38,8 @@ def copy_trials(copy_feature, monkeypatch):
 
     def copy(feature):
         expected = copy_feature(feature)
-        libraries = SimpleNamespace(version=expected["versions"].__getitem__)
+        versions = expected["versions"] | {"diamondc": "99.0"}  # Any later release.
+        libraries = SimpleNamespace(version=versions.__getitem__)
         monkeypatch.setattr(identity, "metadata", libraries)
         return expected
 

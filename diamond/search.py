@@ -1,0 +1,64 @@
+"""`diamond.sweep`: the search of a scheme's `vary` from Python."""
+
+import functools
+import math
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from diamond import api
+from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.load import verify_scheme
+from diamond.dsl.vocabulary import Best, Range, Scheme
+from diamond.runtime.data import Dataset
+from diamond.runtime.storage.files import to_local_path
+from diamond.runtime.sweeps.run import count_most_devices, open_best, run_sweep
+from diamond.runtime.sweeps.search import Options, Search, load_subject
+from diamond.runtime.sweeps.trial import Trial
+from diamond.runtime.tasks.user_parts import UserParts
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.trial import prepare_trials
+
+
+class SweepResult(NamedTuple):
+    """All trials, from the best on, and the best one's run if any has finished."""
+
+    trials: list[Trial]
+    best: TrainingResult | None
+
+
+def sweep(
+    scheme: Scheme,
+    out: str | Path,
+    root: str | Path = ".",
+    *,
+    trials: int | None = None,
+    seconds: float = math.inf,
+    metric: str | Best | None = None,
+    prune: bool = True,
+    data: Dataset | None = None,
+    progress: bool = True,
+    **parts: Any,
+) -> SweepResult:
+    """Searches a scheme's `vary` as `diamondc sweep` does, or goes on with that.
+
+    `trials` and `seconds` include earlier calls. `parts` are `model`, `loss`,
+    `optimizer`, `metrics` and `forward`, as for `run`. Their code is not compared.
+    """
+    api._issue_warnings(verify_scheme(scheme))
+    file = str(to_local_path(root) / scheme.name)
+    subject = load_subject(Source(file, emit_scheme(scheme)), (), is_alone=True)
+    for domain in subject.domains:
+        part = domain.path.removeprefix("train.").partition(".")[0]
+        if {**parts, "data": data}.get(part) is not None:
+            raise ValueError(f"`{part}=` hides `{domain.path}`: use `@diamond.{part}`")
+        if isinstance(domain, Range) and not trials and seconds == math.inf:
+            raise ValueError("say how long to search: `trials=16`, or `seconds=7200`")
+    criterion = Best(metric=metric) if isinstance(metric, str) else metric
+    with api._start_training(data, progress) as (peers, reporter):
+        prepare_trials(count_most_devices(subject), peers)
+        note, own = functools.cache(reporter.note), (UserParts(**parts), data)
+        options = Options(to_local_path(out), criterion, trials, prune, "", peers, *own)
+        run_sweep([search := Search(subject, options, note)], seconds, note)
+        best = open_best(search)
+    return SweepResult(sorted(search.trials, key=search.rank), best)

@@ -1,0 +1,45 @@
+"""`diamond.sweep`: its trials are the runs of `diamond.run`, with the same parts."""
+
+import numpy as np
+import pytest
+from flax import nnx
+
+import diamond
+from diamond.dsl.load import load_text
+
+TRAIN = "train { optimizer = sgd(lr = 0.1); steps = 10; precision = fp64 }\n"
+TEXT = TRAIN + "vary { train.optimizer.lr = 0.01 .. 0.3 log }"
+
+
+def loss(model, batch):
+    return ((model(batch["a"]) - batch["b"]) ** 2).mean()
+
+
+@pytest.mark.slow
+def test_own_parts_are_searched_and_the_search_goes_on(tmp_path):
+    a = np.random.default_rng(0).normal(size=(200, 3))
+    parts = {
+        "model": nnx.Linear(3, 1, rngs=nnx.Rngs(0)),
+        "loss": loss,
+        "data": diamond.dataset({"a": a, "b": a[:, :1]}, batch=16, held_out=0.2),
+        "metrics": {"gap": lambda outputs, batch: abs(outputs - batch["b"]).max()},
+    }
+    options = {"metric": diamond.Best(metric="gap", better="lower"), **parts}
+    first = diamond.sweep(load_text(TEXT)[0], tmp_path, trials=2, **options)
+    trials, best = diamond.sweep(load_text(TEXT)[0], tmp_path, trials=3, **options)
+    assert len(trials) == 3 and all(trial in trials for trial in first.trials)
+    assert best.metrics["gap"] == trials[0].value < trials[1].value
+
+    scheme, _ = load_text(TEXT, overrides=trials[0].overrides)
+    run = diamond.run(scheme, tmp_path / "run", **parts)
+    assert best.metrics == pytest.approx(run.metrics, abs=1e-10)
+    assert abs(best.load_model()(a) - run.load_model()(a)).max() < 1e-10
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [(TEXT, "how long"), ("vary { train.loss = [cross_entropy] }", "@diamond.loss")],
+)
+def test_an_endless_or_idle_search_is_refused(text, words, tmp_path):
+    with pytest.raises(ValueError, match=words):
+        diamond.sweep(load_text(text)[0], tmp_path, loss=loss)
