@@ -6,6 +6,7 @@ from flax import nnx
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary.tables import find_term
 
 TRAIN = "train { optimizer = sgd(lr = 0.1); steps = 10; precision = fp64 }\n"
 TEXT = TRAIN + "vary { train.optimizer.lr = 0.01 .. 0.3 log }"
@@ -43,3 +44,9 @@ def test_own_parts_are_searched_and_the_search_goes_on(tmp_path):
 def test_an_endless_or_idle_search_is_refused(text, words, tmp_path):
     with pytest.raises(ValueError, match=words):
         diamond.sweep(load_text(text)[0], tmp_path, loss=loss)
+
+
+def test_compile_refuses_sums_without_adding_a_word():
+    with pytest.raises(ValueError, match="pass over the data"):
+        diamond.compile(diamond.Scheme("a"), diamond.sums(max, max, init={"a": 0}))
+    assert find_term("sums", "model") is None

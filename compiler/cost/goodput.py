@@ -50,8 +50,10 @@ def has_members(scheme: Scheme) -> bool:
 
 def can_run_as_actors(scheme: Scheme) -> bool:
     """Whether `--engine actors` accepts the scheme with all of its members."""
-    is_supported = has_members(scheme) and not list_objections(scheme, "actors")
-    return is_supported and not any(members.find_server_problems(scheme))
+    if not has_members(scheme) or list_objections(scheme, "actors"):
+        return False
+    has_server = members.needs_server(members.find_outer_replicas(scheme))
+    return not (has_server and any(members.find_server_problems(scheme)))
 
 
 def count_steps_at_risk(scheme: Scheme, engine: Engine) -> int:

@@ -91,10 +91,8 @@ def resize_members(scheme: Scheme, num_members: int) -> Scheme:
 
 
 def find_server_problems(scheme: Scheme) -> Iterator[str]:
-    """Yields a message for each setting that a scheme's server does not support."""
+    """Yields what the server of a scheme that `needs_server` does not support."""
     outer = find_outer_replicas(scheme)
-    if not needs_server(outer):
-        return
     clauses = (outer.centralization, outer.consistency, outer.compression)
     centralization, consistency, compression = clauses
     server = f"the parameter server of `{outer.axis}`"

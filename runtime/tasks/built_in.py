@@ -29,6 +29,7 @@ from diamond.compiler.step.task import (
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.losses import has_numeric_targets
 from diamond.dsl.vocabulary.models import Clicks, Lora, Model, Transformer
+from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
@@ -145,7 +146,8 @@ def make_built_in_task(
         block_order = order_stacked_blocks(model.layers, axis.size, strategy.chunks)
     # User-defined functions may close over mutable state, so they bypass the cache.
     if loss is None:
-        build = _build_cached if optimizer is None else _build_model_task
+        is_fixed = optimizer is None and not any(row.function for row in OPTIMIZERS)
+        build = _build_cached if is_fixed else _build_model_task
         return build(spec, train, block_order, optimizer)
     splits = [
         *iter_active_strategies(scheme, Pipeline),
