@@ -76,7 +76,7 @@ def compile(
         session = open_session(
             scheme,
             Path(file).parent,
-            # Planning uses only shapes. The later stages need a mesh, real or described.
+            # Planning uses only shapes. Later stages need a mesh, real or described.
             engine=None if representation == "plan" or is_for_target else "mesh",
             num_devices=num_devices,
             force_virtual=is_for_target,
