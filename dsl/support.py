@@ -53,7 +53,6 @@ _IN_ONE_PROGRAM = "compile mesh reference compare compare_to plan sweep"
 _ONE_MODEL = Cell("not yet", "a coordinator joins only replicas of a whole model")
 _ADAPTIVE = {
     "compile mesh reference compare sweep": WORKS,
-    "actors serve": Cell("not yet", "a coordinator's rounds have a fixed length"),
     "plan": Cell("not yet", "its cost in steps is unknown", "add it after planning"),
 }
 # A key names one or more runners. No cell has a default, so that none is forgotten.
@@ -88,14 +87,19 @@ SUPPORT = {
         _IN_ONE_PROGRAM: WORKS,
         "actors serve": Cell("not yet", "a member's step cannot be cut into turns"),
     },
-    Need.BY_RATE: {**_ADAPTIVE, "compare_to": WORKS},
+    Need.BY_RATE: {**_ADAPTIVE, "actors serve compare_to": WORKS},
     Need.BY_LOSS: {
         **_ADAPTIVE,
+        "actors serve": Cell("not yet", "rounds are planned ahead", "use `by_rate`"),
         "compare_to": Cell("not yet", "a plan only bounds its bytes", "use `by_rate`"),
     },
     Need.POLICY: {
         "compile mesh reference serve compare compare_to plan sweep": WORKS,
-        "actors": Cell("not yet", "every process opens the files of all sites"),
+        "actors": Cell(
+            "not yet",
+            "any member may take any site's place, and evaluates and saves for all",
+            "use `diamondc serve`, which also outlives a lost site",
+        ),
     },
     Need.KEY: {
         "compile mesh reference actors compare compare_to plan sweep": WORKS,

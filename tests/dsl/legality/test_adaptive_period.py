@@ -150,10 +150,10 @@ def test_only_the_longest_period_makes_the_replicas_agree_for_certain():
 @pytest.mark.parametrize(
     ("rule", "paper"), [(RATE, "gu2024quadratic"), (LOSS, "wang2019adaptive")]
 )
-def test_a_rule_is_printed_cited_and_kept_from_actors(rule, paper):
+def test_a_rule_is_printed_cited_and_weighed_for_actors(rule, paper):
     scheme = load_text(write(f"local(every = 2, {rule})"))[0]
     assert not check_legality(scheme)
     assert load_text(emit_scheme(scheme))[0] == scheme
     assert paper in collect_citations(scheme)
-    [refusal] = list_objections(scheme, "actors")
-    assert "rounds have a fixed length" in refusal
+    refusals = list_objections(scheme, "actors")
+    assert ["planned ahead" in text for text in refusals] == [True] * (rule == LOSS)

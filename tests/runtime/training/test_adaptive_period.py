@@ -237,5 +237,5 @@ def test_processes_decide_alike(tmp_path):
 def test_sites_refuse_it():
     scheme = load(BY_LOSS)
     check_site_scheme(replace(scheme, replicas=load("local(every = 2)").replicas))
-    with pytest.raises(InvalidSchemeError, match="rounds have a fixed length"):
+    with pytest.raises(InvalidSchemeError, match="rounds are planned ahead"):
         check_site_scheme(scheme)
