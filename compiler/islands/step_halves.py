@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 
 import jax
+import jax.numpy as jnp
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.compat import dce_jaxpr, get_compiler_options
@@ -36,7 +37,7 @@ from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import make_partitioned_gradient
 from diamond.compiler.step.member_step import apply_gradients, compute_gradients
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
-from diamond.compiler.step.task import Batch, Params, Task
+from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, Params, Task
 
 # Called like a `SplitJaxpr`, with `args = (arrays, batch)`.
 GradientFn = Callable[[Tree, int, CommunicateFn | None], Tree]
@@ -68,6 +69,13 @@ class StepHalves:
         self._num_leading_dims = len(plan.axes)
         self._gradient_specs: Tree = PartitionSpec(*mesh.axis_names)
         if self.context.partition is not None:
+            outermost = plan.axes[0].name
+            if any(outermost in traffic.axes for traffic in plan.traffic):
+                raise ValueError(
+                    "XLA partitions this model, so its loss cannot share weights, "
+                    f"statistics or outputs between the processes of `{outermost}`; "
+                    "support for this is not built yet: use `local`, or `diamondc run`"
+                )
             self._num_leading_dims = len(plan.replica_axes)
             self._gradient_specs = self.context.frozen.drop_gradients(
                 self.context.specs.per_replica
@@ -147,19 +155,22 @@ class StepHalves:
         context, specs = self.context, self.context.specs
         exchanges = context.select_due(due)
         if context.partition is not None:
-            # An automatically partitioned loss has no explicit collectives to split at.
             compute = make_partitioned_gradient(context, context.partition, exchanges)
 
             @jax.jit(compiler_options=get_compiler_options(context.mesh))
-            def gradient_fn(arrays: StateArrays, batch: Batch) -> Tree:
-                metrics, gradients = compute(arrays, batch)
-                # The trailing None stands for the non-parameter variables.
-                return metrics, context.frozen.drop_gradients(gradients), None
+            def gradient_fn(arrays: StateArrays, batch: Batch, rank: int) -> Tree:
+                if arrays.variables is not None:  # The mesh does not know the rank.
+                    size = len(next(iter(batch.values())))
+                    shard = jnp.uint32(rank // context.plan.axes[0].repeats)
+                    indices = shard * size + jnp.arange(size, dtype=jnp.uint32)
+                    batch = {**batch, EXAMPLE_INDICES: indices}
+                metrics, gradients, variables = compute(arrays, batch)
+                return metrics, context.frozen.drop_gradients(gradients), variables
 
             def run(args: Tree, rank: int, communicate: CommunicateFn | None) -> Tree:
                 if is_abstract(args):
-                    return jax.eval_shape(gradient_fn, *args)
-                return gradient_fn(*args)
+                    return jax.eval_shape(gradient_fn, *args, rank)
+                return gradient_fn(*args, rank)
 
             return run
 

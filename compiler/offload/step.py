@@ -55,7 +55,7 @@ class OffloadedLowering(Lowering):
         if context.partition is not None:
             raise ValueError(
                 "`offload` cannot cut a step that XLA partitions, as it does for "
-                f"`tensor over {context.partition.axis}` of your own model; support "
+                f"your own model over `{context.partition.axes[-1].name}`; support "
                 "for this is not built yet: use `zero`"
             )
         names = name_layers(plan)

@@ -10,8 +10,10 @@ counts of enclosing scans. Pipeline stages do different work and are counted sep
 """
 
 import functools
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
@@ -24,11 +26,15 @@ from diamond.compiler.offload.gradient import differentiate_by_blocks
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
-from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
+from diamond.compiler.plan.scopes import (
+    name_strategy_scope,
+    parse_branch_fractions,
+    parse_innermost_scope,
+)
 from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.clipping import clip_by_global_norm, find_param_sharding_axes
 from diamond.compiler.step.context import make_sharded_model
-from diamond.compiler.step.task import Task
+from diamond.compiler.step.task import Task, resize_batch
 from diamond.compiler.step.xla_partition import find_partition
 
 # Maps each JAX primitive to the HLO collective that it lowers to.
@@ -71,9 +77,6 @@ def count_collectives(
         param_shapes: Pytree of one device's parameter shapes, as stored between steps.
         variables: Shapes of non-trainable model state, such as batch statistics.
         batch_shapes: Shapes of one device's batch shard.
-
-    Raises:
-        ValueError: If XLA partitions the model but the loss needs explicit collectives.
     """
     axes, tensors = plan.axes, plan.tensors
     # Replicas only communicate inside the loss to sum loss weights, compute batch
@@ -84,24 +87,24 @@ def count_collectives(
     if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
         return _group_traffic(plan, of_update)
     of_update += _trace_optimizer(plan, task, param_shapes)
-    partition = find_partition(axes, tensors, task)
+    partition = find_partition(axes, task)
+    model = make_sharded_model(plan, task, partition)
     placeholders: tuple[StrategyTraffic, ...] = ()
     if partition is not None:
-        if task.gathers_batch:
-            raise ValueError(
-                f"`tensor over {partition.axis}` shards a user-defined model with "
-                "XLA's partitioner, which does not support "
-                "`diamond.gather_batch`; this is not built yet: use `zero`"
-            )
-        # XLA's SPMD partitioner inserts the collectives of its axis during compilation,
-        # so only the weights that the other axes sum can be counted here.
-        placeholders = (
-            StrategyTraffic(partition.name, partition.axis, by_partitioner=True),
+        # XLA's SPMD partitioner inserts the collectives of its axes during compilation,
+        # so only those of the update and of the other axes can be counted here.
+        placeholders = tuple(
+            StrategyTraffic(name_strategy_scope(axis), axis.name, by_partitioner=True)
+            for axis in partition.axes
         )
-        if not has_weights:
+        owned = to_shapes(plan.local_tensors)
+        of_update += _trace_collectives(plan, model.to_stored, owned)
+        if is_local:
             return (*placeholders, *_group_traffic(plan, of_update))
+        model = replace(model, axes=tuple(a for a in axes if a not in partition.axes))
+        num_shards = math.prod(a.size for a in partition.axes if a.splits_batch)
+        batch_shapes = resize_batch(batch_shapes, 1, num_shards)
         param_shapes = task.abstract_params()
-    model = make_sharded_model(plan, task, partition)
 
     def step(params: Any, variables: Any, batch: Any) -> Any:
         """Runs the parts of a training step that communicate within a replica."""

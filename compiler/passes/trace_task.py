@@ -20,7 +20,7 @@ from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.exchange.tables import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.parallelism.features import shard_columns
+from diamond.compiler.parallelism.features import INPUTS_KEY, shard_columns
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.parallelism.sequence import count_token_chunks
@@ -54,18 +54,19 @@ from diamond.dsl.vocabulary.tables import term_name
 
 
 def assign_dim_names(scheme: Scheme, task: Task) -> Task:
-    """Resolves the logical dim names of a user-defined model for tensor parallelism.
+    """Resolves the logical dim names of a user-defined model for its strategies.
 
     The scheme's `shard` rules take precedence over the module's annotations.
 
     Returns:
-        `task` with updated `dims`, or unchanged if no `tensor` axis is larger than 1.
+        `task` with updated `dims`, or unchanged if no axis shards its layers.
 
     Raises:
         LegalityError: If the names do not match the parameters, or a sharded dim is not
             divisible by the axis size.
     """
-    if not any(iter_active_strategies(scheme, Tensor)):
+    kinds = Tensor, vocabulary.Sequence, vocabulary.Expert
+    if task.has_sharded_layers or not any(iter_active_strategies(scheme, *kinds)):
         return task
     params = [
         NamedParameter(tensor.path, tensor.shape, tensor.dims)
@@ -147,7 +148,9 @@ def _shard_examples(plan: Plan, batch_shapes: BatchShapes) -> BatchShapes:
     return resize_batch(batch_shapes, num_shards, 1)
 
 
-def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchShapes:
+def _shard_tokens(
+    axes: Sequence[MeshAxis], task: Task, batch_shard: BatchShapes
+) -> BatchShapes:
     """Divides dim 1 of `[examples, tokens, ...]` shapes for sequence parallelism.
 
     Raises:
@@ -159,7 +162,13 @@ def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchSh
             continue
         num_chunks = count_token_chunks(axis.size, axis.strategy.method)
         strategy = f"`sequence(method = {axis.strategy.method}) over {axis.name}`"
-        for name, spec in shapes.items():
+        split = shapes
+        if not task.has_sharded_layers:
+            # XLA splits whichever arrays it can, so the input is only checked.
+            num_chunks, strategy = axis.size, f"`sequence over {axis.name}`"
+            longest = max(shapes, key=lambda x: (x == INPUTS_KEY, shapes[x].shape[1:2]))
+            split = {longest: shapes[longest]}
+        for name, spec in split.items():
             if len(spec.shape) < 2:
                 raise ValueError(
                     f"{strategy} splits token sequences, but `{name}` has a single "
@@ -174,7 +183,7 @@ def _shard_tokens(axes: Sequence[MeshAxis], batch_shard: BatchShapes) -> BatchSh
                     f"example"
                 )
             local_shape = (num_examples, num_tokens // axis.size, *trailing_dims)
-            shapes[name] = jax.ShapeDtypeStruct(local_shape, spec.dtype)
+            split[name] = jax.ShapeDtypeStruct(local_shape, spec.dtype)
     return shapes
 
 
@@ -207,7 +216,7 @@ def _trace_shapes(
         tensors = mark_frozen(tensors, optimizer, params, is_stacked=is_stacked)
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
     plan = replace(plan, tensors=shard_tensors(tensors, plan.axes))
-    device_batch = shard_columns(plan.axes, _shard_tokens(plan.axes, batch_shard))
+    device_batch = shard_columns(plan.axes, _shard_tokens(plan.axes, task, batch_shard))
     plan = place_tables(plan, task, device_batch)
     device_batch |= make_routes_shape(plan.tables, plan.num_devices, 1)
 

@@ -91,7 +91,7 @@ def _write_gradient(plan: Plan) -> Iterator[str]:
     moe_by_axis = {
         axis: axis.strategy
         for axis in plan.axes
-        if isinstance(axis.strategy, vocabulary.Expert)
+        if isinstance(axis.strategy, vocabulary.Expert) and not plan.partitioned_axes
     }
     balance = sum(moe.balance for moe in moe_by_axis.values())
     penalty = f" + {balance:g} imbalance of experts" if balance else ""

@@ -12,6 +12,7 @@ add up exactly to what is missing, and the certificate lists them with their rea
 """
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,7 +21,7 @@ from jax.stages import Compiled
 
 from diamond.compiler.plan import ITEM_BYTES, Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.plan.scopes import name_strategy_scope
+from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.compiler.program.hlo import (
     PARTIAL_AXIS,
     UNPARSED_GROUPS,
@@ -158,6 +159,7 @@ def certify(
             )
             max_replaced |= count_elements(replaced)
             max_substitutes |= count_elements(substitutes)
+        planned = _allow_shards(plan, planned, compiled)
         _check_step(planned, compiled, explicit)
         for channel, num_elements in count_elements(planned).items():
             name = channel.exchange
@@ -219,8 +221,8 @@ def _read_step(
     plan: Plan, executables: Sequence[Compiled]
 ) -> tuple[list[Collective], list[Collective]]:
     """Returns a step's collectives as `(explicit, inserted by XLA's partitioner)`."""
-    # The partitioner is exempt from the check only within its scope and over its axis.
-    exempt = {(t.name, (t.axis,)) for t in plan.traffic if t.by_partitioner}
+    # The partitioner is exempt from the check only within its scope and over its axes.
+    scopes = [SCOPE + t.name for t in plan.traffic if t.by_partitioner]
     explicit, inserted = [], []
     for executable in executables:
         hlo_text = executable.as_text()
@@ -231,11 +233,27 @@ def _read_step(
                     f"exchange `{collective.scope or 'no exchange'}`: cannot parse "
                     f"the replica groups of\n{collective.line}"
                 )
-            if (collective.scope, collective.spanned_axes) in exempt:
+            is_within = plan.partitioned_axes.issuperset(collective.spanned_axes)
+            if is_within and scopes and scopes[-1] in collective.line:
                 inserted.append(collective)
             else:
                 explicit.append(collective)
     return explicit, inserted
+
+
+def _allow_shards(
+    plan: Plan, planned: list[Transfer], compiled: list[Transfer]
+) -> list[Transfer]:
+    """Lowers the plan where XLA shards what a loss sends, such as batch statistics."""
+    automatic = plan.partitioned_axes
+    num_shards = math.prod(plan.axis_sizes[name] for name in automatic)
+    names = {t.name for t in plan.traffic if automatic.isdisjoint(t.axes)}
+    actual = count_elements(compiled)
+    for key, count in count_elements(planned).items():
+        if key.exchange in names and actual[key] < count <= actual[key] * num_shards:
+            planned = [each for each in planned if each.channel() != key]
+            planned += [each for each in compiled if each.channel() == key]
+    return planned
 
 
 def _check_step(

@@ -166,6 +166,8 @@ def _describe_sharding(plan: Plan) -> list[str]:
         if traffic.by_partitioner:
             lines.append("  messages are chosen by XLA's partitioner, and counted")
             lines.append("  in the compiled program")
+            if plan.axis(traffic.axis).splits_tokens:
+                lines.append("  `method` has no effect: the model's own attention runs")
         sizes_by_type = defaultdict(list)
         for message in traffic.messages:
             sizes_by_type[message.kind, message.dtype].append(message.operand_bytes)

@@ -175,7 +175,7 @@ class Program:
         batch = self._flatten(batch, "the batch")
         check_batch(batch, self.executables.batch_shapes, self.rows)
         sequence = find_model_axes(self.plan.axes).sequence
-        if sequence is not None and sequence.method == "ring":
+        if sequence and sequence.method == "ring" and not self.plan.partitioned_axes:
             # Make the two token chunks of each device adjacent.
             batch = {
                 name: np.asarray(x)[:, make_zigzag_order(np.shape(x)[1], sequence.size)]

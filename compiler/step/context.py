@@ -3,7 +3,7 @@
 `make_context` combines a *plan* (the compiler's IR), a *task* (model, loss and
 optimizer) and a device mesh. Lowering then builds each function as one `shard_map` that
 is manual over every mesh axis, so XLA inserts no collectives beyond those in the plan.
-The exception is tensor parallelism for user-defined models; see `xla_partition.py`.
+The exception is model parallelism for user-defined models; see `xla_partition.py`.
 
 State that differs between replicas has one leading *replica dim* per mesh axis along
 which it differs. Inside `shard_map` these dims have size 1, so function bodies drop
@@ -18,7 +18,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding
 
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
-from diamond.compiler.plan import Plan
+from diamond.compiler.plan import Plan, find_strategy_axis
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step.bound_exchanges import (
@@ -41,6 +41,7 @@ from diamond.compiler.step.state import (
 )
 from diamond.compiler.step.task import Batch, Metrics, Task
 from diamond.compiler.step.xla_partition import XlaPartition, find_partition
+from diamond.dsl.vocabulary import Zero
 
 StepFn = Callable[[StateArrays, Batch], tuple[Any, Metrics]]
 
@@ -56,7 +57,7 @@ class StepContext(NamedTuple):
         replica_dims: Mesh axes of the leading dims of each part of the state.
         model: Computes a replica's gradient over all manual axes.
         specs: Partition specs of the state, the batch and the losses.
-        partition: The tensor axis delegated to XLA's partitioner, or None.
+        partition: The axes delegated to XLA's partitioner, or None.
         frozen: The parameters that no step changes.
     """
 
@@ -157,7 +158,7 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
     """
     exchanges = bind_exchanges(plan)
     replica_dims = find_replica_dims(plan, exchanges)
-    partition = find_partition(plan.axes, plan.tensors, task)
+    partition = find_partition(plan.axes, task)
     optimizer = task.optimizer
     if for_shards := task.optimizer_traits.for_shards:
         optimizer = for_shards(ParamLayout(plan.axes, plan.tensors, name_layers(plan)))
@@ -179,10 +180,11 @@ def make_sharded_model(
     plan: Plan, task: Task, partition: XlaPartition | None
 ) -> ShardedModel:
     """Returns what computes a replica's gradient over the plan's manual axes."""
-    # XLA handles the partitioned axis, so the manually sharded model must not see it.
-    xla_axis = partition.axis if partition else None
+    # Of the axes that XLA partitions, only ZeRO's has a part in the manual update.
+    hidden = set(partition.axes if partition else ())
+    hidden -= {find_strategy_axis(plan.axes, Zero)}
     return ShardedModel(
-        tuple(axis for axis in plan.axes if axis.name != xla_axis),
+        tuple(axis for axis in plan.axes if axis not in hidden),
         plan.tensors,
         task,
         num_microbatches=plan.accumulate,

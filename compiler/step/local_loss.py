@@ -22,14 +22,6 @@ from diamond.compiler.step.weighted_loss import apply_weight_factor, pop_weight_
 Loss = Callable[[Params, Variables, Batch], tuple[Any, Variables]]
 """(params, variables, batch) -> (`loss` or `(loss, aux)`, updated variables)."""
 
-# The part of the model that each field of `ModelAxes` shards, for error messages.
-_SHARDED_PARTS = {
-    "tensor": "layers",
-    "sequence": "tokens",
-    "expert": "experts",
-    "features": "inputs",
-}
-
 
 def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> Loss:
     """Returns the loss of one device's parameters and batch, for use in `shard_map`.
@@ -44,13 +36,12 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
     Raises:
         ValueError: If `groups` shards a model that has no sharded implementation.
     """
-    for strategy, group in groups._asdict().items():
-        if group is not None and task.sharded_loss is None:
-            raise ValueError(
-                f"`{strategy} over {group.axis}` cannot shard the "
-                f"{_SHARDED_PARTS[strategy]} of a user-defined model; support for this "
-                "is not built yet: use `zero` or a built-in model"
-            )
+    if groups.features is not None and task.sharded_loss is None:
+        raise ValueError(
+            f"`features over {groups.features.axis}` cannot shard the inputs of a "
+            "user-defined model; support for this is not built yet: use `zero` or a "
+            "built-in model"
+        )
     loss: Loss
     if task.variables is not None:
         pooled_axes = find_pooled_axes(task, axes)

@@ -4,18 +4,18 @@ This wraps the per-device code of `member_step.py` in `shard_map`, ready for `ja
 The host knows which *exchanges* (averaging between replicas) are due at each
 step, so every distinct set gets a separate function and no collective needs a `cond`.
 
-If a tensor axis is delegated to XLA's partitioner (`xla_partition.py`), the step
+If some axes are delegated to XLA's partitioner (`xla_partition.py`), the step
 consists of three `shard_map` calls:
 
     read_params    looks up stale parameters, if needed    manual over every axis
-    differentiate  computes each replica's gradient        automatic over that axis
+    differentiate  computes each replica's gradient        automatic over those axes
     update         runs the exchanges and the optimizer    manual over every axis
 """
 
 from collections.abc import Callable
+from typing import Any
 
 import jax
-from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.plan.plan import DueExchanges
@@ -105,12 +105,12 @@ class Lowering:
 
 def make_partitioned_gradient(
     context: StepContext, partition: XlaPartition, active: ActiveExchanges
-) -> Callable[[StateArrays, Batch], tuple[Metrics, Params]]:
+) -> Callable[[StateArrays, Batch], tuple[Metrics, Params, Variables]]:
     """Builds the gradient computation for a model sharded by XLA's partitioner.
 
     Returns:
-        A function `(state, batch) -> (metrics, gradients)`. The gradients are not yet
-        averaged, and have one leading dim per replica axis.
+        A function `(state, batch) -> (metrics, gradients, variables)`. The gradients
+        are not yet averaged, and have one leading dim per replica axis.
     """
     specs = context.specs
     replica_axes = context.plan.replica_axes
@@ -118,6 +118,9 @@ def make_partitioned_gradient(
     # Replicas that stay identical share one set of parameters in the state. Under a
     # stale rule each may read a different version, which needs a dim for every axis.
     leading_axes = replica_axes if reads_stale else context.replica_dims.params
+    param_specs = specs.per_replica if reads_stale else specs.state.params
+    num_loose = len(context.replica_dims.params)
+    model = partition.take_over(context.model)
 
     def read_params(arrays: StateArrays) -> Params:
         local = context.drop_replica_dims(arrays)
@@ -126,26 +129,25 @@ def make_partitioned_gradient(
             params = local.params
         return add_dims(params, len(replica_axes))
 
-    def differentiate(params: Params, batch: Batch) -> tuple[Metrics, Params]:
-        params = drop_dims(params, len(leading_axes))
-        metrics, gradients, _ = context.model.value_and_grad(
-            params, variables=None, batch=batch
+    def differentiate(params: Params, variables: Variables, batch: Batch) -> Any:
+        metrics, gradients, variables = model.value_and_grad(
+            drop_dims(params, len(leading_axes)), drop_dims(variables, num_loose), batch
         )
         metrics = add_dims(metrics, len(specs.metrics))
-        return metrics, add_dims(gradients, len(replica_axes))
+        gradients = add_dims(gradients, len(replica_axes))
+        return metrics, gradients, add_dims(variables, num_loose)
 
-    def compute_gradients(arrays: StateArrays, batch: Batch) -> tuple[Metrics, Params]:
+    def compute_gradients(arrays: StateArrays, batch: Batch) -> Any:
         params = arrays.params
         if reads_stale:
             view = context.shard_map(read_params, (specs.state,), specs.per_replica)
             params = view(arrays)
-        metrics, gradients = partition.shard_map(
+        return partition.shard_map(
             differentiate,
             context.mesh,
-            (PartitionSpec(*leading_axes), specs.for_batch(batch)),
-            (specs.metrics, PartitionSpec(*replica_axes)),
-        )(params, batch)
-        return metrics, gradients
+            (param_specs, specs.state.variables, specs.for_batch(batch)),
+            (specs.metrics, specs.per_replica, specs.state.variables),
+        )(params, arrays.variables, batch)
 
     return compute_gradients
 
@@ -168,8 +170,8 @@ def _make_partitioned_step(
         return context.add_replica_dims(local)
 
     def step(arrays: StateArrays, batch: Batch) -> tuple[StateArrays, Metrics]:
-        metrics, gradients = differentiate(arrays, batch)
+        metrics, gradients, variables = differentiate(arrays, batch)
         run = context.shard_map(update, (specs.state, specs.per_replica), specs.state)
-        return run(arrays, gradients), metrics
+        return run(arrays._replace(variables=variables), gradients), metrics
 
     return step

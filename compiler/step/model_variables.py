@@ -88,7 +88,7 @@ def add_example_indices(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
             )
     num_examples = len(next(iter(batch.values())))
     indices = shard_index * num_examples + jnp.arange(num_examples, dtype=jnp.uint32)
-    return {**batch, EXAMPLE_INDICES: indices}
+    return {EXAMPLE_INDICES: indices, **batch}  # An island may bring its own.
 
 
 def average_variables(

@@ -190,7 +190,9 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     # ZeRO-1/2 updates shards, but stores the gathered parameters between steps.
     stored = [drop_gathered_axes(tensor, plan.axes) for tensor in plan.tensors]
     batch_axes = tuple(axis.name for axis in plan.axes if axis.splits_batch)
-    token_axes = tuple(axis.name for axis in plan.axes if axis.splits_tokens)
+    # XLA's partitioner gets whole examples, and returns the metrics of a whole replica.
+    manual = [axis for axis in plan.axes if axis.name not in plan.partitioned_axes]
+    token_axes = tuple(axis.name for axis in manual if axis.splits_tokens)
     batch = PartitionSpec(batch_axes or None)
     if token_axes:
         batch = PartitionSpec(batch_axes or None, token_axes)
@@ -199,7 +201,7 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     ensemble_axes = (ensemble.name,) if ensemble else ()
     eval_axes = tuple(name for name in batch_axes if name not in ensemble_axes) or None
     # The members of a population have the same examples, but losses of their own.
-    metric_axes = {*batch_axes, *token_axes, *plan.replica_axes}
+    metric_axes = {*batch_axes, *token_axes, *plan.replica_axes} - plan.partitioned_axes
     feature_axes = (features.name,) if features else ()
     return ArraySpecs(
         state=StateArrays(
@@ -212,7 +214,7 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
         owned=owned,
         one_replica=_make_param_specs(params, ensemble_axes, stored),
         one_replica_variables=PartitionSpec(*ensemble_axes),
-        per_replica=_make_param_specs(params, plan.replica_axes, stored),
+        per_replica=_make_param_specs(params, plan.replica_axes, plan.tensors),
         batch=batch,
         inputs=PartitionSpec(batch_axes or None, features.name) if features else batch,
         metrics=PartitionSpec(*_sort_axes(plan, metric_axes)),

@@ -281,6 +281,11 @@ class Task(NamedTuple):
         return self.routed_loss or self.loss_and_aux or self.weighted_loss or self.loss
 
     @property
+    def has_sharded_layers(self) -> bool:
+        """Whether the model shards itself, and needs no partitioner of XLA."""
+        return any((self.sharded_loss, self.pipeline_parts))
+
+    @property
     def gathers_batch(self) -> bool:
         """Whether the loss calls `gather_batch`."""
         return bool(self.differentiable_gathers)

@@ -1,37 +1,35 @@
-"""Tensor parallelism for user-defined models, delegated to XLA's SPMD partitioner.
+"""Shards user-defined models with XLA's SPMD partitioner.
 
 Built-in models have hand-sharded layers that run in a fully manual `shard_map`. A
-user-defined model has no such layers, so its gradient is computed with the tensor axis
-in automatic mode. Parameters and gradients are constrained to shardings derived from
-their logical dim names, and XLA chooses the collectives in between. All other mesh axes
-stay manual, so XLA cannot add communication over them.
+user-defined model has no such layers. Under `tensor`, `sequence` or `expert`, its
+gradient is therefore traced as for one device, with these axes and any `zero` beside
+them in automatic mode. Parameters, gradients and microbatches are constrained to their
+shardings, and XLA chooses the collectives in between. All other mesh axes stay manual,
+so XLA cannot add communication over them.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
 
 import jax
-from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
-from diamond.compiler.plan import MeshAxis, TensorSpec, find_strategy_axis
+from diamond.compiler.parallelism.model_axes import find_model_axes
+from diamond.compiler.parallelism.zero_compressed import is_compressed_zero
+from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
-from diamond.compiler.step.task import Params, Task
+from diamond.compiler.step.replica_gradient import ShardedModel
+from diamond.compiler.step.task import Batch, Params, Task
 from diamond.dsl import vocabulary
-from diamond.dsl.vocabulary.tables import term_name
+
+_LAYER_STRATEGIES = vocabulary.Tensor | vocabulary.Sequence | vocabulary.Expert
 
 
 class XlaPartition(NamedTuple):
-    """A mesh axis that XLA partitions, with the parameter shardings to enforce.
+    """The mesh axes that XLA partitions. The last one labels its collectives."""
 
-    Attributes:
-        axis: Name of the tensor axis.
-        specs: Spec of each parameter in leaf order, excluding leading replica dims.
-        name: Named scope that labels the partitioner's collectives, e.g. `chip.tensor`.
-    """
-
-    axis: str
-    specs: tuple[PartitionSpec, ...]
-    name: str
+    axes: tuple[MeshAxis, ...]
 
     def shard_map(
         self,
@@ -40,74 +38,88 @@ class XlaPartition(NamedTuple):
         in_specs: Any,
         out_specs: Any,
     ) -> Callable[..., Any]:
-        """Like `jax.shard_map`, but leaves the tensor axis to the partitioner.
+        """Like `jax.shard_map`, but what the specs say of `axes` only constrains."""
+        automatic = frozenset(axis.name for axis in self.axes)
+        manual = frozenset(mesh.axis_names) - automatic
 
-        Args:
-            body: `(params, *args) -> (metrics, gradients)`. The parameters and the
-                gradients are constrained to `specs`.
-            mesh: The full device mesh.
-            in_specs: Sharding of the arguments over the manual axes.
-            out_specs: Sharding of the results over the manual axes.
-        """
-        manual_axes = frozenset(mesh.axis_names) - {self.axis}
+        def constrain(tree: Any, specs: Any) -> Any:
+            return jax.lax.with_sharding_constraint(tree, _keep_axes(specs, automatic))
 
-        def constrain(leaf: jax.Array, spec: PartitionSpec) -> Any:
-            """Constrains the last dims of a parameter or gradient."""
-            leading = (None,) * (leaf.ndim - len(spec))
-            full_spec = PartitionSpec(*leading, *spec)
-            # A bare spec needs the ambient mesh that only `shard_map` provides.
-            sharding = full_spec if manual_axes else NamedSharding(mesh, full_spec)
-            return jax.lax.with_sharding_constraint(leaf, sharding)
+        @jax.named_scope(SCOPE + name_strategy_scope(self.axes[-1]))
+        def constrained_body(*arguments: Any) -> Any:
+            return constrain(body(*constrain(arguments, in_specs)), out_specs)
 
-        def constrained_body(params: Params, *arguments: Any) -> tuple[Any, Params]:
-            specs = jax.tree.unflatten(jax.tree.structure(params), self.specs)
-            with jax.named_scope(f"{SCOPE}{self.name}"):
-                params = jax.tree.map(constrain, params, specs)
-                metrics, gradients = body(params, *arguments)
-                return metrics, jax.tree.map(constrain, gradients, specs)
+        def body_in_mesh(*arguments: Any) -> Any:
+            # A bare spec needs the ambient mesh that `shard_map` would provide.
+            with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+                return constrained_body(*arguments)
 
-        if not manual_axes:
-            return constrained_body
+        if not manual:
+            return body_in_mesh
         return jax.shard_map(
             constrained_body,
             mesh=mesh,
-            in_specs=in_specs,
-            out_specs=out_specs,
-            axis_names=manual_axes,
+            in_specs=_keep_axes(in_specs, manual),
+            out_specs=_keep_axes(out_specs, manual),
+            axis_names=manual,
             check_vma=False,
         )
 
+    def take_over(self, model: ShardedModel) -> ShardedModel:
+        """Returns a model that leaves `axes` to XLA, for a body of `shard_map`."""
+        values = {field.name: getattr(model, field.name) for field in fields(model)}
+        values["axes"] = tuple(axis for axis in model.axes if axis not in self.axes)
+        return _PartitionedModel(**values, automatic=self.axes)
 
-def find_partition(
-    axes: Sequence[MeshAxis], tensors: Sequence[TensorSpec], task: Task
-) -> XlaPartition | None:
-    """Returns the tensor axis to delegate to XLA, or None if the step is all manual.
 
-    Args:
-        axes: Mesh axes with their parallelism strategies.
-        tensors: Planned sharding of each parameter.
-        task: The model, which may provide hand-sharded layers.
+@dataclass
+class _PartitionedModel(ShardedModel):
+    """Spreads the examples and tokens of each microbatch over the `automatic` axes."""
+
+    automatic: tuple[MeshAxis, ...] = ()
+    __hash__ = ShardedModel.__hash__
+
+    def _scaled_loss(
+        self, params: Params, variables: Any, batch: Batch, loop: Any = None
+    ) -> Any:
+        examples = tuple(axis.name for axis in self.automatic if axis.splits_batch)
+        tokens = find_model_axes(self.automatic).sequence
+
+        def spread(x: jax.Array) -> Any:
+            spec = PartitionSpec(examples)
+            # A label of the whole example, for one, has no tokens to split.
+            if tokens and x.ndim > 1 and x.shape[1] % tokens.size == 0:
+                spec = PartitionSpec(examples, tokens.axis)
+            return jax.lax.with_sharding_constraint(x, spec)
+
+        batch = jax.tree.map(spread, batch)
+        return super()._scaled_loss(params, variables, batch, loop)
+
+
+def _keep_axes(specs: Any, names: frozenset[str]) -> Any:
+    """Removes all other mesh axes from a tree of specs."""
+
+    def keep(entry: Any) -> tuple[str, ...]:
+        return tuple(name for name in jax.tree.leaves(entry) if name in names)
+
+    return jax.tree.map(lambda spec: PartitionSpec(*map(keep, spec)), specs)
+
+
+def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
+    """Returns the axes to delegate to XLA, or None if the step is all manual.
 
     Raises:
-        ValueError: If delegation is needed, but another strategy also shards the model
-            or the model has non-parameter variables.
+        ValueError: If one of them would have to compress its gradients.
     """
-    axis = find_strategy_axis(axes, vocabulary.Tensor)
-    if axis is None or task.sharded_loss or task.pipeline_parts:
+    axes = [axis for axis in axes if axis.size > 1]
+    causes = [axis for axis in axes if isinstance(axis.strategy, _LAYER_STRATEGIES)]
+    if task.has_sharded_layers or not causes:
         return None
-    cause = f"`tensor over {axis.name}` uses XLA's partitioner for user-defined models"
-    for other in axes:
-        if other is not axis and not other.holds_replicas and other.size > 1:
-            raise ValueError(
-                f"{cause}, but `{term_name(other.strategy)} over {other.name}` is "
-                "sharded manually: replace one of the two with replicas"
-            )
-    if task.variables is not None:
+    for axis in filter(is_compressed_zero, axes):
         raise ValueError(
-            f"{cause}, which rules out batch statistics, dropout and other "
-            "non-parameter variables: use `zero`"
+            f"XLA's partitioner shards a user-defined model over `{causes[0].name}`, "
+            f"and cannot compress the gradients of `zero over {axis.name}`; support "
+            "for this is not built yet: remove its `compression`"
         )
-    specs = tuple(
-        PartitionSpec(*(axes or None for axes in tensor.cuts)) for tensor in tensors
-    )
-    return XlaPartition(axis.name, specs, name_strategy_scope(axis))
+    zero = [axis for axis in axes if isinstance(axis.strategy, vocabulary.Zero)]
+    return XlaPartition((*zero, *causes))

@@ -12,7 +12,11 @@ from flax import nnx
 from jax.sharding import PartitionSpec
 
 from diamond.dsl.diagnostics.wording import find_nearest
-from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS
+from diamond.dsl.vocabulary.parallelism import (
+    ANNOTATED_EXPERT,
+    SHARDED_DIMS,
+    UNSHARDED_DIMS,
+)
 
 # Candidates for spelling suggestions. `head_dim` is included so that it is not reported
 # as a typo for `heads`.
@@ -51,6 +55,8 @@ def _parse_spec_entry(entry: Any) -> str:
     for name in (*SHARDED_DIMS, "embed"):
         if name in names:
             return name
+    if "expert" in names:
+        return ANNOTATED_EXPERT
     for name in names:
         nearest = find_nearest(name, _DIM_NAMES) if isinstance(name, str) else None
         if nearest in SHARDED_DIMS:

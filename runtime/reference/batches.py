@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.compiler.step.task import EXAMPLE_INDICES, ROUTING_GROUPS
+from diamond.compiler.step.task import EXAMPLE_INDICES, ROUTING_GROUPS, Task
 from diamond.dsl.vocabulary import (
     Expert,
     NoCompression,
@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary import (
     Rows,
     Scheme,
     Sequence,
+    Tensor,
     Zero,
 )
 from diamond.runtime.reference.shards import count_devices, find_strategy
@@ -74,14 +75,18 @@ def add_example_indices(batch: Batch, shard_index: int = 0) -> Batch:
     return {EXAMPLE_INDICES: indices, **batch}
 
 
-def count_batch_parts(scheme: Scheme, has_variables: bool) -> int:
+def count_batch_parts(scheme: Scheme, task: Task) -> int:
     """Returns the number of separately differentiated parts in a replica's shard.
 
     Args:
         scheme: The user's declaration of the mesh and its parallelism strategies.
-        has_variables: Whether the model has state besides its parameters.
+        task: The model and its loss.
     """
-    if find_strategy(scheme, Expert) is not None:
+    has_variables = task.variables is not None
+    if not task.has_sharded_layers:
+        if count_devices(scheme, Tensor, Sequence, Expert) > 1:
+            return 1  # XLA's partitioner computes what one device would.
+    elif find_strategy(scheme, Expert) is not None:
         # Tokens compete for expert capacity within one microbatch of one device.
         num_microbatches = 1 if has_variables else len(order_microbatches(scheme))
         return count_devices(scheme, Expert, Zero) * num_microbatches

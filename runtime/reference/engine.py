@@ -329,7 +329,7 @@ class ReferenceEngine:
         shards = assign_batch_shards(batch, self.axes)
         # Expert routing, ZeRO's codec and stateful layers act on each device's part of
         # a shard, so `results` holds (loss, gradient) indexed [member][part].
-        num_parts = batches.count_batch_parts(self.scheme, bool(state.variables))
+        num_parts = batches.count_batch_parts(self.scheme, self.task)
         order = batches.order_microbatches(self.scheme) if state.variables else [0]
         if self.task.weighted_loss is not None:
             shards = weighted_loss.add_loss_scales(

@@ -33,7 +33,7 @@ from diamond.runtime.models import ModuleFactory, functionalize
 from diamond.runtime.models.adapters import adapt_model
 from diamond.runtime.models.stacked import with_stacked_blocks
 from diamond.runtime.tasks.build_task import build_task
-from diamond.runtime.tasks.built_in import find_experts, make_built_in_task
+from diamond.runtime.tasks.built_in import make_built_in_task
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.objective import make_objective
 from diamond.runtime.tasks.pipeline_checks import (
@@ -85,11 +85,6 @@ def make_task(
     """
     if loss is None:
         scheme = replace(scheme, train=balance_classes(scheme.train, data))
-    if model is not None and find_experts(scheme) is not None:
-        raise ValueError(
-            "`expert` requires a built-in model, because it replaces feed-forward "
-            "layers; support for this is not built yet: declare it in the scheme"
-        )
     if model is not None:
         model = adapt_model(model, scheme.train)
     if shapes is None and data is not None:

@@ -85,7 +85,7 @@ def add_evaluation(task: Task, scheme: Scheme, job: LossEvaluation) -> Task:
         and output_bytes is not None
         and output_bytes * job.num_held_out <= MAX_OUTPUT_BYTES
     )
-    _warn_of_averages(logged, count_batch_parts(scheme), are_exact)
+    _warn_of_averages(logged, count_batch_parts(scheme, task), are_exact)
     by_batch = set(job.names) if is_joint else set() if are_exact else set(logged)
     by_example = set(job.names) - by_batch - set(logged)
     loss_and_aux = task.loss_and_aux or task.weighted_loss or task.loss

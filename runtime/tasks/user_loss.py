@@ -26,6 +26,7 @@ from diamond.compiler.step.task import (
     split_aux,
 )
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
+from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.tasks.decomposition import ReadBatch, find_coupled
@@ -111,7 +112,8 @@ def check_user_loss(
     coupled = {"loss"} if gathered else set()
     if aux or not gathered:
         coupled |= find_coupled(exact_task.loss, names, params, shapes, read_batch)
-    if "loss" in coupled and not gathered and (n := count_batch_parts(scheme)) > 1:
+    n = count_batch_parts(scheme, task)
+    if "loss" in coupled and not gathered and n > 1:
         warn_user(
             "the loss of a batch is not the mean of its examples' losses, and it is "
             f"computed separately for each of {n} parts of a batch: this trains "
@@ -122,9 +124,11 @@ def check_user_loss(
     return task._replace(differentiable_gathers=gathered), names, coupled
 
 
-def count_batch_parts(scheme: Scheme) -> int:
+def count_batch_parts(scheme: Scheme, task: Task) -> int:
     """Returns how many separate calls of the loss share one batch."""
     axes = make_mesh_axes(scheme)
+    if partition := find_partition(axes, task):
+        axes = tuple(axis for axis in axes if axis not in partition.axes)
     num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
     return num_shards * scheme.train.accumulate * count_microbatches(axes)
 

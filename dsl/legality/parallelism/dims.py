@@ -1,4 +1,4 @@
-"""Legality rules for the logical dim names that drive tensor parallelism.
+"""Legality rules for the logical dim names of tensor and expert parallelism.
 
 A `tensor` mesh axis shards the parameter dims whose names are in `SHARDED_DIMS`, such
 as `mlp`. In a user-defined model, names come from the first `shard` rule whose glob
@@ -23,8 +23,15 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
+from diamond.dsl.vocabulary import parallelism
 from diamond.dsl.vocabulary.groups import find_adapted_layer
-from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS, UNSHARDED_DIMS, Tensor
+from diamond.dsl.vocabulary.parallelism import (
+    ANNOTATED_EXPERT,
+    SHARDED_DIMS,
+    UNSHARDED_DIMS,
+    Expert,
+    Tensor,
+)
 from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -69,7 +76,12 @@ def find_rule_index(scheme: Scheme, path: str) -> int | None:
 def resolve_dim_names(scheme: Scheme, param: NamedParameter) -> DimNames:
     """Returns a parameter's dim names, preferring `shard` rules over annotations."""
     index = find_rule_index(scheme, param.path)
-    return param.names if index is None else scheme.shards[index].dims
+    if index is not None:
+        return scheme.shards[index].dims
+    renamed = (
+        {ANNOTATED_EXPERT: "expert"} if any(iter_strategies(scheme, Expert)) else {}
+    )
+    return tuple(renamed.get(name, name) for name in param.names)
 
 
 def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
@@ -118,8 +130,8 @@ def _check_single_sharded_dim(
 
 
 def check_unused_shard_rules(scheme: Scheme) -> Iterator[Finding]:
-    """Warns about `shard` rules without a `tensor` axis or with a built-in model."""
-    if scheme.shards and not any(iter_strategies(scheme, Tensor)):
+    """Warns about `shard` rules that no axis reads, or that meet a built-in model."""
+    if scheme.shards and not any(iter_strategies(scheme, Tensor, Expert)):
         yield warn_no_effect(
             "`shard` has no effect: there is no `tensor` axis",
             ("shards", "0"),
@@ -156,12 +168,29 @@ def check_parameters(
         >>> finding.code, finding.expected
         ('D109', 'a multiple of 4, such as 4 or 8')
     """
-    for axis, _ in iter_active_strategies(scheme, Tensor):
+    yield from _check_layer_arguments(scheme)
+    for axis, strategy in iter_active_strategies(scheme, Tensor, Expert):
         findings = list(_check_rules_match(scheme, [param.path for param in params]))
         for param in params:
-            findings += _check_parameter(scheme, param, axis)
+            findings += _check_parameter(scheme, param, axis, strategy)
         # After another error, "shards nothing" is probably just a consequence.
-        yield from findings or _check_any_sharded(scheme, params, axis)
+        yield from findings or _check_any_sharded(scheme, params, axis, strategy)
+        if findings:  # A second axis would repeat them.
+            return
+
+
+def _check_layer_arguments(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects the arguments of strategies that configure built-in layers."""
+    for axis, strategy in iter_strategies(scheme, parallelism.Sequence, Expert):
+        for name in ("method", "top_k", "capacity", "balance"):
+            if getattr(strategy, name, None) != getattr(type(strategy)(), name, None):
+                yield Finding(
+                    "D107",
+                    f"`{name}` of `{term_name(strategy)}` only configures built-in "
+                    "layers, and a user-defined model runs its own",
+                    ("parallelism", axis.name, name),
+                    help=f"remove `{name}`",
+                )
 
 
 def _check_rules_match(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:
@@ -184,11 +213,17 @@ def _check_rules_match(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding
 
 
 def _check_any_sharded(
-    scheme: Scheme, params: Sequence[NamedParameter], axis: Axis
+    scheme: Scheme,
+    params: Sequence[NamedParameter],
+    axis: Axis,
+    strategy: Tensor | Expert,
 ) -> Iterator[Finding]:
-    """Requires a `tensor` axis to shard at least one dim."""
+    """Requires an axis to shard at least one dim."""
+    has_experts = isinstance(strategy, Expert)
+    wanted = ("expert",) if has_experts else SHARDED_DIMS
+    dims = "expert, _, _" if has_experts else "embed, mlp"
     names = {name for param in params for name in resolve_dim_names(scheme, param)}
-    if names.intersection(SHARDED_DIMS):
+    if names.intersection(wanted):
         return
     # Suggest a rule for a weight matrix rather than for a bias.
     example = max(params, key=lambda param: len(param.shape)).path
@@ -197,17 +232,17 @@ def _check_any_sharded(
         labels += ((("shards", "0"), "this rule names no sharded dim"),)
     yield Finding(
         "D107",
-        f"`tensor over {axis.name}` shards nothing: no dim of the model's "
-        f"parameters is named {join_words(SHARDED_DIMS)}",
+        f"`{term_name(strategy)} over {axis.name}` shards nothing: no dim of the "
+        f"model's parameters is named {join_words(wanted)}",
         ("parallelism", axis.name),
-        expected=f'rules such as `shard "{example}" (embed, mlp)`',
+        expected=f'rules such as `shard "{example}" ({dims})`',
         help="add rules, or name the dims in the module with `nnx.with_partitioning`",
         labels=labels,
     )
 
 
 def _check_parameter(
-    scheme: Scheme, param: NamedParameter, axis: Axis
+    scheme: Scheme, param: NamedParameter, axis: Axis, strategy: Tensor | Expert
 ) -> Iterator[Finding]:
     """Checks the number of a parameter's dim names and the sharded dim's size."""
     names = resolve_dim_names(scheme, param)
@@ -232,11 +267,20 @@ def _check_parameter(
             expected=format_count(num_dims, "name"),
             help="name each dim, using `_` for unsharded dims, or add an earlier rule "
             "for this parameter",
-            labels=((("parallelism", axis.name), "`tensor` here"),),
+            labels=((("parallelism", axis.name), f"`{term_name(strategy)}` here"),),
         )
         return
     for name, size in zip(names, param.shape, strict=True):
-        if name in SHARDED_DIMS and size % axis.size:
+        if isinstance(strategy, Expert):
+            if name == "expert" and size != strategy.experts:
+                yield Finding(
+                    "D109",
+                    f"`{param.path}`, {param.shape}, has {size} experts, but `expert "
+                    f"over {axis.name}` has `experts = {strategy.experts}`",
+                    ("parallelism", axis.name),
+                    help=f"write `expert(experts = {size})`, or rename this dim",
+                )
+        elif name in SHARDED_DIMS and size % axis.size:
             yield Finding(
                 "D109",
                 f"`tensor over {axis.name}` shards `{name}` of `{param.path}`, "

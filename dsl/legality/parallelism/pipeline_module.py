@@ -18,7 +18,13 @@ from diamond.dsl.legality.parallelism.pipeline import (
     report_stage_conflict,
     report_uneven_blocks,
 )
-from diamond.dsl.vocabulary.parallelism import Features, Pipeline, Sequence, Tensor
+from diamond.dsl.vocabulary.parallelism import (
+    Expert,
+    Features,
+    Pipeline,
+    Sequence,
+    Tensor,
+)
 from diamond.dsl.vocabulary.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -61,7 +67,7 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
     """
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         # These strategies need the sharding-aware layers of built-in models.
-        strategies = iter_active_strategies(scheme, Tensor, Sequence, Features)
+        strategies = iter_active_strategies(scheme, Tensor, Sequence, Expert, Features)
         for sharding_axis, strategy in strategies:
             yield report_stage_conflict(
                 axis,

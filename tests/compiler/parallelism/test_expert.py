@@ -373,20 +373,6 @@ def test_a_plan_says_so_and_reads_back() -> None:
     )
 
 
-def test_a_model_or_a_loss_of_the_callers_own_is_refused() -> None:
-    scheme = mixed(("lane", 1, EXPERT))
-    for own in ({"model": lambda rngs: None}, {"loss": lambda model, batch: 0.0}):
-        with pytest.raises(ValueError, match="requires a built-in model and loss"):
-            make_task(scheme, Tokens(), **own)
-
-
-def test_a_task_that_knows_no_experts_is_refused() -> None:
-    scheme = mixed(LANE, precision="fp32")
-    task = task_of(scheme)._replace(sharded_loss=None)
-    with pytest.raises(ValueError, match="`expert over lane` cannot shard the experts"):
-        build_program(scheme, task, Tokens().example_shapes())
-
-
 def test_an_axis_of_one_device_has_all_experts() -> None:
     alone = Scheme(
         "alone",

@@ -147,15 +147,6 @@ def test_examples_without_tokens_are_refused() -> None:
         build_program(scheme, task_of(scheme), shapes)
 
 
-def test_a_model_of_the_callers_own_is_refused() -> None:
-    scheme = cut_scheme(("lane", 2, Sequence("ring")))
-    task = task_of(scheme)._replace(sharded_loss=None)
-    with pytest.raises(
-        ValueError, match="`sequence over lane` cannot shard the tokens"
-    ):
-        build_program(scheme, task, Tokens().example_shapes())
-
-
 def test_a_plan_says_so_and_reads_back() -> None:
     axes = (("host", 2, Zero(3)), ("lane", 4, Sequence("ring")))
     plan = cut_program(cut_scheme(*axes)).plan

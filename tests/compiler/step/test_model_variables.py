@@ -251,16 +251,6 @@ def test_a_student_has_no_such_layers() -> None:
         make_distillation_task(task, Distill())
 
 
-def test_what_cannot_carry_variables_says_so() -> None:
-    def make(rngs: nnx.Rngs) -> nnx.Module:
-        kernel = nnx.with_partitioning(nnx.initializers.normal(), (None, "mlp"))
-        layer = nnx.Linear(WIDTH, 2, kernel_init=kernel, rngs=rngs)
-        return nnx.Sequential(layer, nnx.Dropout(0.5, rngs=rngs))
-
-    with pytest.raises(ValueError, match=r"partitioner.*batch statistics, dropout"):
-        compile_model({"chip": 2}, Parallel(Tensor(), "chip"), model=make)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "data", "clause", "remat"),

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec
 
 import diamond
 from diamond.compiler.compat import make_mesh
+from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.certify import CertificateError, certify
@@ -291,13 +292,15 @@ def test_a_model_that_was_made_before_keeps_its_names() -> None:
 def test_cuts_go_in_and_come_out_whatever_lies_around_them() -> None:
     mesh = make_mesh((2, 4), ("site", "chip"), jax.devices()[:8])
     cut = PartitionSpec(None, "chip")
-    partition = XlaPartition("chip", (cut,), "chip.tensor")
+    partition = XlaPartition((MeshAxis("chip", 4, strategy=Tensor()),))
     sites = PartitionSpec("site")
 
     def body(params: Any, batch: jax.Array) -> tuple[jax.Array, Any]:
         return batch, jax.tree.map(lambda leaf: leaf[None] * 2, params)
 
-    run = partition.shard_map(body, mesh, (PartitionSpec(), sites), (sites, sites))
+    run = partition.shard_map(
+        body, mesh, (cut, sites), (sites, PartitionSpec("site", *cut))
+    )
     _, made = jax.jit(run)({"w": np.ones((8, 8))}, np.ones((2, 1)))
     assert {shard.data.shape for shard in made["w"].addressable_shards} == {(1, 8, 2)}
 
@@ -351,6 +354,6 @@ def test_a_dim_that_does_not_divide_is_refused_with_the_numbers() -> None:
     assert any("(8, 16), over 3 devices, but 16 is not" in text for text in messages)
 
 
-def test_what_is_written_out_does_not_stand_beside() -> None:
-    with pytest.raises(ValueError, match=r"`zero over host` is sharded manually"):
-        compiled(OWN["mlp by rules"], 2, ("host", 2, Zero(1)))
+def test_a_codec_of_zero_does_not_stand_beside() -> None:
+    with pytest.raises(ValueError, match=r"cannot compress .* `zero over host`"):
+        compiled(OWN["mlp by rules"], 2, ("host", 2, Zero(1, Int8())))
