@@ -11,10 +11,7 @@ from pathlib import PurePath
 from diamond.dsl.diagnostics.source import is_url
 from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.vocabulary.data import Arrays, Data, Table, Text, get_path_arguments
-from diamond.dsl.vocabulary.parallelism import Expert, Pipeline
-from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.tables import term_name
 
 
 def check_file_names(scheme: Scheme) -> Iterator[Finding]:
@@ -59,11 +56,7 @@ def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_separator(scheme: Scheme) -> Iterator[Finding]:
-    """Checks the prerequisites of document masking.
-
-    With a `separator` token, attention stays within each document. This requires a
-    tokenizer and is not implemented for expert or pipeline parallelism.
-    """
+    """Checks the prerequisites of `separator`, which masks other documents."""
     text = scheme.data
     if not isinstance(text, Text):
         return
@@ -79,17 +72,6 @@ def check_separator(scheme: Scheme) -> Iterator[Finding]:
             "`separator` requires a `tokenizer`",
             path,
             help="add `tokenizer`, or remove `separator`",
-        )
-    for axis, strategy in iter_strategies(scheme, Expert, Pipeline):
-        name = term_name(strategy)
-        yield Finding(
-            "D149",
-            f"`separator` cannot be combined with `{name} over {axis.name}`, "
-            "which does not support document masking",
-            path,
-            help=f"remove `separator`, or use `tensor` or `zero` over `{axis.name}`",
-            labels=((("parallelism", axis.name), f"`{name}` here"),),
-            is_unbuilt=True,
         )
 
 

@@ -32,7 +32,7 @@ from diamond.dsl.vocabulary.models import (
     ResNet,
     Transformer,
 )
-from diamond.dsl.vocabulary.parallelism import Expert, Tensor
+from diamond.dsl.vocabulary.parallelism import Tensor
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import METRICS, MODELS, term_name
@@ -87,33 +87,20 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
     """Checks the `weights` and `ignore` arguments of cross entropy.
 
     Both turn the loss into a weighted mean, which conflicts with the unweighted
-    auxiliary losses of mixtures of experts and of distillation.
+    loss of distillation.
     """
     loss = scheme.train.loss
     if not isinstance(loss, CrossEntropy) or not loss.is_weighted:
         return
     setting = "weights" if loss.weights is not None else "ignore"
     path = ("train", "loss", setting)
-    unweighted_loss = "`cross_entropy` without `weights` and `ignore`"
-    for axis, _ in iter_strategies(scheme, Expert):
-        yield Finding(
-            "D142",
-            f"`{setting}` of `cross_entropy` cannot be combined with "
-            f"`expert over {axis.name}`: the load-balancing loss is an "
-            "unweighted mean over all tokens",
-            path,
-            expected=unweighted_loss,
-            help="remove them, or use `tensor` or `zero` instead of `expert`",
-            labels=((("parallelism", axis.name), "the experts"),),
-            is_unbuilt=True,
-        )
     if scheme.distill is not None:
         yield Finding(
             "D142",
             f"`{setting}` of `cross_entropy` cannot be combined with `distill`: the "
             "student is compared with the ensemble on all examples, with equal weights",
             path,
-            expected=unweighted_loss,
+            expected="`cross_entropy` without `weights` and `ignore`",
             help="remove them, or remove `distill`",
             labels=((("distill",), "the student"),),
             is_unbuilt=True,
@@ -240,25 +227,18 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_train_mode_layers(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects dropout and batch norm under the strategies that lack them."""
-    setting = _find_train_mode_setting(scheme.model)
-    if setting is None:
+    """Rejects the batch norm of a built-in model under `tensor`."""
+    if _find_train_mode_setting(scheme.model) != "norm":
         return
-    value = getattr(scheme.model, setting)
-    for parallel in scheme.parallelism:
-        match parallel.strategy:
-            case Tensor() if setting == "norm":
-                reason = "splits the channels across devices"
-            case _:
-                continue
+    for axis, _ in iter_strategies(scheme, Tensor):
         yield Finding(
             "D126",
-            f"`{setting} = {value}` cannot be combined with "
-            f"`{term_name(parallel.strategy)} over {parallel.axis}`, which {reason}",
-            ("model", setting),
-            expected=f"no `{setting}`, or another strategy",
-            help=f"use `zero` over `{parallel.axis}`, which supports any model",
-            labels=((("parallelism", parallel.axis), "the strategy"),),
+            f"`norm = batchnorm` cannot be combined with `tensor over {axis.name}`, "
+            "which splits the channels across devices",
+            ("model", "norm"),
+            expected="no `norm`, or another strategy",
+            help=f"use `zero` over `{axis.name}`, which supports any model",
+            labels=((("parallelism", axis.name), "the strategy"),),
             is_unbuilt=True,
         )
 

@@ -14,8 +14,10 @@ from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import (
     CrossEntropy,
     Digits,
+    Expert,
     Features,
     Mlp,
+    Pipeline,
     Sequence,
     Tensor,
     Text,
@@ -26,14 +28,21 @@ from diamond.runtime.data.text import TextDataset
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.lengths import blocks_of
 from tests.helpers.shards import cut_scheme
-from tests.helpers.training_layers import SGD, assert_close
+from tests.helpers.training_layers import SGD, assert_close, compare_with_reference
 
 pytestmark = pytest.mark.slow
 
 VOCAB, EXAMPLES = 6, 8
 INPUTS = ("dropout", "separator", "weights")
 ALL = "+".join(INPUTS)
+# Routing is that of one device only with room for all tokens and no balance term.
+ROOMY = Expert(experts=4, top_k=2, capacity=2.0, balance=0.0)
 STRATEGIES = {
+    "pipeline": (2, Pipeline(microbatches=2)),
+    "zero_bubble": (2, Pipeline("zero_bubble", microbatches=2)),
+    "expert": (2, ROOMY),
+    "mixture": (1, ROOMY),
+    "crowded": (2, Expert(experts=4, capacity=0.75, balance=0.1)),
     "tensor": (2, Tensor()),
     "ring": (2, Sequence("ring")),
     "wide_ring": (4, Sequence("ring")),
@@ -87,26 +96,42 @@ def train(inputs: str, layout: str = "", **settings: Any):
     return run(*build(inputs, layout, **settings))
 
 
+def train_alone(inputs: str, layout: str):
+    return train(inputs, "mixture") if "expert" in layout else train(inputs)
+
+
 @pytest.mark.parametrize("inputs", INPUTS)
 def test_each_input_changes_the_loss(inputs: str) -> None:
     assert train(inputs)[0] != pytest.approx(train("")[0], rel=1e-5)
 
 
-@pytest.mark.parametrize("layout", ["tensor", "wide_ring", "all_to_all"])
+@pytest.mark.parametrize(
+    "layout", ["tensor", "wide_ring", "all_to_all", "pipeline", "zero_bubble", "expert"]
+)
 @pytest.mark.parametrize("inputs", [*INPUTS, ALL])
 def test_each_input_passes_each_strategy(inputs: str, layout: str) -> None:
-    assert_close(train(inputs, layout), train(inputs))
+    assert_close(train(inputs, layout), train_alone(inputs, layout))
 
 
 @pytest.mark.parametrize(
     ("layout", "settings"),
     [
+        ("pipeline+all_to_all+tensor", {"remat": "block"}),
+        ("zero_bubble+all_to_all", {"accumulate": 2}),
+        ("pipeline+expert", {}),
+        ("expert+ring+tensor", {"remat": "block"}),
         ("copies+ring+tensor", {"remat": "full"}),
         ("zero+all_to_all+tensor", {"remat": "block", "accumulate": 2}),
     ],
 )
 def test_strategies_combine(layout: str, settings: dict[str, Any]) -> None:
-    assert_close(train(ALL, layout, **settings), train(ALL))
+    assert_close(train(ALL, layout, **settings), train_alone(ALL, layout))
+
+
+@pytest.mark.parametrize("layout", ["crowded+ring", "pipeline+crowded"])
+def test_crowded_experts_route_as_in_the_reference(layout: str) -> None:
+    program, data = build(ALL, layout)
+    compare_with_reference(program, data.batch_at, steps=2)
 
 
 def test_blocks_in_a_loop_keep_their_masks() -> None:
