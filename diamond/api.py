@@ -284,8 +284,7 @@ def run(
         2
     """
     out, root = to_local_path(out), to_local_path(root)
-    if isinstance(model, Sums):
-        scheme, model = name_user_sums(scheme, model), None
+    scheme, module = _name_model(scheme, model)
     _issue_warnings(verify_scheme(scheme))
     with _start_training(data, progress) as (peers, reporter):
         # The user has not asked for fp64, which would change later models too.
@@ -296,7 +295,7 @@ def run(
                 root,
                 engine=engine,
                 peers=peers,
-                user_parts=UserParts(model, loss, optimizer, metrics, forward),
+                user_parts=UserParts(module, loss, optimizer, metrics, forward),
                 user_data=data,
                 note=reporter.note,
                 run_dir=out,
@@ -366,6 +365,11 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     if state is None:
         raise ValueError(f"no complete checkpoint found in {out}")
     return state
+
+
+def _name_model(scheme: Scheme, model: Any) -> tuple[Scheme, Any]:
+    is_sums = isinstance(model, Sums)
+    return (name_user_sums(scheme, model), None) if is_sums else (scheme, model)
 
 
 def _issue_warnings(diagnostics: Sequence[Diagnostic]) -> None:

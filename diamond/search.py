@@ -45,6 +45,7 @@ def sweep(
     `trials` and `seconds` include earlier calls. `parts` are `model`, `loss`,
     `optimizer`, `metrics` and `forward`, as for `run`. Their code is not compared.
     """
+    scheme, parts["model"] = api._name_model(scheme, parts.get("model"))
     api._issue_warnings(verify_scheme(scheme))
     file = str(to_local_path(root) / scheme.name)
     subject = load_subject(Source(file, emit_scheme(scheme)), (), is_alone=True)

@@ -7,7 +7,10 @@ from typing import Any
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.money import RunCost, estimate_runs
 from diamond.compiler.plan import Plan
+from diamond.compiler.program.estimates import add_work
 from diamond.compiler.program.explain_offload import describe_waits
+from diamond.compiler.program.interruptions import describe_interruptions
+from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import (
     format_money,
     format_seconds,
@@ -18,6 +21,22 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
 
 _TITLES = {"mesh": "one mesh", "actors": "--engine actors"}
+
+
+def describe_times(
+    scheme: Scheme,
+    plan: Plan,
+    task: Task,
+    shapes: BatchShapes,
+    machine: Machine | None,
+    is_on_cpu: bool,
+) -> list[str]:
+    """Returns the sections of `explain` on time and interruptions, where they apply."""
+    sections = [describe_interruptions(scheme)] if scheme.interruptions else []
+    if machine is None:
+        return sections
+    plan = add_work(plan, task, shapes, is_on_cpu=is_on_cpu)
+    return [describe_runs(scheme, plan, machine), *sections]
 
 
 def describe_runs(scheme: Scheme, plan: Plan, machine: Machine) -> str:

@@ -39,13 +39,11 @@ from diamond.compiler.program.certify import Certificate, certify
 from diamond.compiler.program.estimates import (
     add_activation_memory,
     add_flops,
-    add_work,
 )
 from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.explain import explain
-from diamond.compiler.program.explain_runs import describe_runs
-from diamond.compiler.program.interruptions import describe_interruptions
+from diamond.compiler.program.explain_runs import describe_times
 from diamond.compiler.program.restored_state import place_state
 from diamond.compiler.step.batch_tree import flatten_batch
 from diamond.compiler.step.shared_arrays import copy_shared
@@ -357,13 +355,10 @@ class Program:
         plan = add_flops(self.plan, self.task, shapes)
         plan = add_activation_memory(plan, self.task, shapes, is_on_cpu=is_on_cpu)
         text = explain(plan, find_transport(self.scheme) if is_on_cpu else "native")
-        if name := self.scheme.accelerator:
-            plan = add_work(plan, self.task, shapes, is_on_cpu=is_on_cpu)
-            machine = look_up_machine(name, plan.precision)
-            text = f"{text}\n\n{describe_runs(self.scheme, plan, machine)}"
-        if self.scheme.interruptions is not None:
-            text = f"{text}\n\n{describe_interruptions(self.scheme)}"
-        return "\n\n".join(filter(None, [text, self.task.optimizer_traits.describe()]))
+        name = self.scheme.accelerator
+        machine = look_up_machine(name, plan.precision) if name else None
+        times = describe_times(self.scheme, plan, self.task, shapes, machine, is_on_cpu)
+        return "\n\n".join([text, *times])
 
     def certify(self) -> Certificate:
         """Compiles every distinct step and checks its collectives against the plan.

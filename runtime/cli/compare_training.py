@@ -31,6 +31,7 @@ from diamond.runtime.devices import keep_precision, set_precision
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.planning.calibration import find_machine
 from diamond.runtime.policy.daily_limit import allows_extra_evaluations
+from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.storage.files import find_cache_directory
 from diamond.runtime.training.options import count_mesh_devices
 from diamond.runtime.training.trial import prepare_trials
@@ -87,6 +88,7 @@ def compare_training(
             loaded.append({s: variant.load(overrides, link, s) for s in settings})
             for scheme, _ in loaded[-1].values():
                 check_support(scheme, "compare_to", InvalidSchemeError)
+                check_process_count(scheme.mesh, process["hosts"] or 1)
         sizes = [count_mesh_devices(s) for each in loaded for s, _ in each.values()]
         run_id = f"{len(sizes)} schemes, {num_seeds} seeds, {target}"
         peers = join_hosts(process, run_id, paths[0].parent, max(sizes))

@@ -16,6 +16,7 @@ from diamond.runtime.cli.output import print_diagnostics, print_json, print_note
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.process import hosts, join_hosts, process_options
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.processes.layout import check_process_count
 
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.search import Search
@@ -137,6 +138,8 @@ def sweep(
     is_endless = any(isinstance(d, Range) for each in subjects for d in each.domains)
     if is_endless and seconds == math.inf and max_trials is None:
         raise click.UsageError("say how long to search: --for 2h, or --trials 16")
+    for subject in subjects:
+        check_process_count(subject.start.scheme.mesh, process["hosts"] or 1)
     size = max(map(count_most_devices, subjects))
     peers = join_hosts(process, f"a sweep of {len(files)} in {out.name}", out, size)
     prepare_trials(size, peers)

@@ -23,14 +23,9 @@ from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certify import Certificate, CertificateError
-from diamond.compiler.program.estimates import (
-    add_activation_memory,
-    add_flops,
-    add_work,
-)
+from diamond.compiler.program.estimates import add_activation_memory, add_flops
 from diamond.compiler.program.explain import explain
-from diamond.compiler.program.explain_runs import describe_runs
-from diamond.compiler.program.interruptions import describe_interruptions
+from diamond.compiler.program.explain_runs import describe_times
 from diamond.compiler.program.overlap_plan import (
     can_overlap,
     has_delayed_means,
@@ -157,11 +152,9 @@ class Session:
         if (device := self.scheme.accelerator) is not None:
             size = count_peak_bytes(plan)
             sections.append(targets.describe_fit(device, size, "estimated"))
-        if machine is not None:
-            plan = add_work(plan, self.task, shapes, is_on_cpu=is_on_cpu)
-            sections.append(describe_runs(self.scheme, plan, machine))
-        if self.scheme.interruptions is not None:
-            sections.append(describe_interruptions(self.scheme))
+        sections += describe_times(
+            self.scheme, plan, self.task, shapes, machine, is_on_cpu
+        )
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
             sections.append(describe_parties(self.scheme.data))
         sections.append(describe_reading(self.data.fingerprint.preprocessing))
