@@ -16,7 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import diamond
 from diamond.compiler.compat import get_compiler_options
-from diamond.compiler.offload.gradient import select_block
+from diamond.compiler.offload.sections import select_block
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.program.offloaded import StreamedExecutables
 from diamond.compiler.program.program import Program

@@ -88,10 +88,11 @@ class Sections:
         traced, shapes = jax.make_jaxpr(run, return_shape=True)(layers, batch)
         jaxpr, names = traced.jaxpr, (_ENTRY, _EXIT)
         cuts = [e for name in names for e in jaxpr.eqns if e.params.get("name") == name]
-        if len(cuts) != len(marks):
+        count, types = len(cuts) // 2, [cut.outvars[0].aval for cut in cuts]
+        sizes = [x.shape for x in types]
+        if len(cuts) != len(marks) or sizes[:count] != sizes[count:]:
             raise refuse_offload("they are called inside a JAX transformation")
-        count = len(cuts) // 2
-        zeros = make_zeros([cut.outvars[0].aval for cut in cuts[:count]])
+        zeros = make_zeros(types[:count])
         given = [[x[..., None] for x in xs or ()] or zeros for xs in (entries, exits)]
         opened: Any = SimpleNamespace(
             constvars=jaxpr.constvars,

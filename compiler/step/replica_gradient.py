@@ -174,8 +174,12 @@ class ShardedModel:
 
     def prepare_batch(self, batch: Batch) -> Batch:
         """Adds to a device's batch what its loss needs to know of the other devices."""
-        if self.task.reads_all_tokens and (sequence := self.groups.sequence):
-            batch = {name: sequence.gather_tokens(x) for name, x in batch.items()}
+        if self.task.whole_arrays and (sequence := self.groups.sequence):
+            whole = {
+                n: sequence.gather_tokens(batch[n]) for n in self.task.whole_arrays
+            }
+            # Of the others, only the shapes are read.
+            batch = {n: x.repeat(sequence.size, 1) for n, x in batch.items()} | whole
         if self.task.weighted_loss is not None:
             num_microbatches = self.num_microbatches * count_microbatches(self.axes)
             batch = add_weight_factor(batch, self.axes, self.task, num_microbatches)

@@ -206,7 +206,7 @@ class Task(NamedTuple):
         sharded_loss: Builds the per-device loss for model-parallel device groups. None
             if the model has no sharded implementation.
         block_use: What the step may do with the model's blocks.
-        reads_all_tokens: Whether a sharded loss takes examples with all their tokens.
+        whole_arrays: Those of a batch that a sharded loss reads with all their tokens.
         optimizer_traits: What is known of `optimizer`, and what else it can do.
         pipeline_parts: Builds the pipeline stages from the `ModelAxes` and the names of
             the axes that pool batch statistics. If set, the parameters of the model's
@@ -270,7 +270,7 @@ class Task(NamedTuple):
     variables: ModelVariables | None = None
     load_weights: Callable[[Params], Params] | None = None
     block_use: BlockUse = BlockUse()
-    reads_all_tokens: bool = False
+    whole_arrays: tuple[str, ...] = ()
     exchanged: tuple[str, ...] | None = None
     tables: tuple[str, ...] = ()
     row_finder: Callable[..., Callable[[Any], dict[str, Any]]] | None = None

@@ -234,7 +234,9 @@ class MixtureModule(EmbedAndHead):
             return y, jax.tree.map(append, carry[1], stats)
 
         # Each block's statistics travel on with the activations, `[examples, layers]`.
-        blank = widen_to_fp32(jnp.zeros((len(x), len(self.blocks)), x.dtype))
+        # Made of the tokens, they enter a block under `vmap` as they leave it.
+        blank = jnp.tile(0 * tokens[:, :1], len(self.blocks))
+        blank = widen_to_fp32(blank.astype(x.dtype))
         carry = x, RoutingStats(blank, blank)
         x, stats = apply_blocks(self, self.blocks, call, carry, self.remat)
         return x, RoutingStats(stats.imbalance[0].mean(), stats.dropped.mean(axis=1))

@@ -106,7 +106,6 @@ def build_task(
         module=merge,
         sharded_loss=make_loss if model.shard else None,
         routed_loss=make_loss(UNSHARDED) if model.has_experts else None,
-        reads_all_tokens=not objective.accepts_shards,
         variables=_describe_variables(train, model, objective),
         block_use=model.block_use,
         tables=model.tables,

@@ -155,10 +155,14 @@ def make_built_in_task(
         *iter_strategies(scheme, Expert),
     ]
     for split in splits:
-        check_loss_of_outputs(_build_shard(spec, UNSHARDED), loss, shapes, *split)
+        read = check_loss_of_outputs(
+            _build_shard(spec, UNSHARDED), loss, shapes, *split
+        )
     task = _build_model_task(spec, train, block_order, optimizer, loss, shapes)
     # Under `tensor` alone XLA shards the model, so that the loss may read all of it.
-    return task if splits else task._replace(sharded_loss=None)
+    return (
+        task._replace(whole_arrays=read) if splits else task._replace(sharded_loss=None)
+    )
 
 
 def _make_factory(spec: _ModelSpec, axes: ModelAxes) -> ModuleFactory:

@@ -20,6 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from diamond.compiler.offload.sections import select_read
 from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.step.task import Batch, BatchShapes, Params, Task, trace_init
@@ -206,10 +207,14 @@ def check_loss_of_outputs(
     shapes: BatchShapes,
     axis: Axis,
     strategy: Strategy,
-) -> None:
-    """Raises `LegalityError` if a loss needs more of a split model than its outputs."""
+) -> tuple[str, ...]:
+    """Returns the arrays of a batch that a loss of a split model reads.
 
-    def run(params: Params, batch: Batch) -> Any:
+    Raises:
+        LegalityError: If the loss needs more of the model than its outputs.
+    """
+
+    def run(batch: Batch, params: Params) -> Any:
         module, may_repeat = model.merge(params), not isinstance(strategy, Pipeline)
         return loss(ModelProbe(lambda c: module(*c.positional), may_repeat), batch)
 
@@ -219,7 +224,7 @@ def check_loss_of_outputs(
     with _report_errors(
         partial(report_unsupported_loss, axis, name=term_name(strategy))
     ):
-        jax.eval_shape(run, *arguments)
+        return tuple(select_read(run, *reversed(arguments)))
 
 
 def _check_call(
