@@ -160,7 +160,7 @@ def _trace_collectives(
     # `args` already have per-device shapes, which replicated specs leave unchanged.
     mapped = jax.shard_map(
         function,
-        mesh=make_abstract_mesh(plan.axis_sizes),
+        mesh=make_abstract_mesh(plan.mesh_shape),
         in_specs=PartitionSpec(),
         out_specs=PartitionSpec(),
         check_vma=False,
