@@ -83,7 +83,7 @@ def count_collectives(
     # statistics or gather examples.
     has_weights = task.weighted_loss is not None or task.logs_means
     is_local = not has_weights and task.variables is None and not task.gathers_batch
-    of_update = [] if plan.clip is None else _trace_clipping(plan, plan.clip)
+    of_update = _trace_clipping(plan, plan.clip) if plan.clip and axes else []
     if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
         return _group_traffic(plan, of_update)
     of_update += _trace_optimizer(plan, task, param_shapes)

@@ -6,9 +6,9 @@ from functools import partial
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.offload.turns import DEVICE, move
 from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.program import Program
@@ -141,12 +141,9 @@ def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:
     if axis not in loose_axes:
         return True
     dim = loose_axes.index(axis)
-
-    @jax.jit
-    def are_equal(leaves: list[jax.Array]) -> jax.Array:
-        return jnp.array([(x.min(dim) == x.max(dim)).all() for x in leaves]).all()
-
-    return bool(are_equal(jax.tree.leaves(params)))
+    is_equal = jax.jit(lambda x: (x.min(dim) == x.max(dim)).all())
+    # One at a time, as they may be in host memory.
+    return all(is_equal(move(x, DEVICE)) for x in jax.tree.leaves(params))
 
 
 class NumpyEngine(Backend):
