@@ -1,5 +1,7 @@
 """Exchanges, Muon, stages and members take turns, and change no result by it."""
 
+import dataclasses
+from collections import Counter
 from typing import Any
 
 import jax
@@ -7,16 +9,19 @@ import numpy as np
 import pytest
 
 from diamond.compiler.cost.memory import count_peak_bytes
+from diamond.compiler.cost.transfers import count_transfers
 from diamond.compiler.offload import turns
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
+from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.load import load_text
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
-from tests.helpers.shards import Tokens, tokens_at
+from tests.helpers.products import CENTRALIZATIONS, CODECS, RULES
+from tests.helpers.shards import MODEL, Tokens, cut_program, cut_scheme, tokens_at
 
 ADAM = "optimizer = adam(lr = cosine(peak = 0.01))"
 CLIP = f"{ADAM}; clip = 0.1"
@@ -100,13 +105,69 @@ def test_the_compiled_turns_hold_a_part_of_what_is_offloaded(name: str) -> None:
         plan, state = program.plan, program.abstract_state
         count = program.executables.count_compiled_bytes
         peak = max(map(count, list_step_variants(plan)))
-    arrays = jax.tree.leaves(state[1:])
+    # The average shares what is frozen.
+    arrays = {id(x): x for x in jax.tree.leaves(state[1:])}.values()
     on_host = [x for x in arrays if x.sharding.memory_kind == turns.HOST]
     rows = [x for x in plan.memory if x.is_on_host]
     planned = sum(x.bytes for x in rows if not x.name.startswith("gradients"))
     assert _count_local_bytes(on_host) == pytest.approx(planned, rel=1e-3)
     model = _count_local_bytes(jax.tree.leaves(state.params))
-    print("PEAK", name, peak / model, count_peak_bytes(plan) / model, planned / model)
     if plan.offload == "parameters":
         assert _count_local_bytes(arrays) == pytest.approx(planned, rel=1e-3)
         assert peak < model
+        assert count_peak_bytes(plan) < 1.1 * peak
+        return
+    # Beside a layer's state, a turn may take all gradients, for their norm.
+    # The largest kind of weight is half of a stage.
+    step = program.executables.get_turns(list_step_variants(plan)[0])
+    moments = {v for v in jax.tree.leaves(step.variables[0].optimizer) if v.aval.ndim}
+    updates = [step.compile(turn) for turn in step.turns if moments & {*turn.inputs}]
+    most = max(each.memory_analysis().argument_size_in_bytes for each in updates)
+    assert most < model + planned * (0.55 if name == "pipeline" else 0.1)
+
+
+@pytest.mark.slow
+def test_the_copies_of_a_period_are_as_planned(monkeypatch: pytest.MonkeyPatch) -> None:
+    moved, move = Counter[str](), turns.move
+
+    def watch(array: jax.Array, kind: str) -> jax.Array:
+        moved[kind] += _count_local_bytes([array]) * (
+            array.sharding.memory_kind != kind
+        )
+        return move(array, kind)
+
+    for name in ("int8", "diloco", "average"):
+        with jax.enable_x64(True), monkeypatch.context() as patch:
+            program = _build(name, 4, 16, Tokens().example_shapes())
+            state = program.init(jax.random.key(0))
+            moved.clear()
+            patch.setattr(turns, "move", watch)
+            for step in range(2):
+                state, _ = program.step(state, tokens_at(step))
+        planned = 2 * np.sum(list(count_transfers(program.plan).values()), axis=0)
+        assert [moved[turns.DEVICE], moved[turns.HOST]] == pytest.approx(
+            planned, rel=0.03
+        )
+
+
+def _list_exchanges() -> list[Any]:
+    blocks: list[Any] = [{"compression": codec} for codec in CODECS]
+    blocks += [{"centralization": term} for term in CENTRALIZATIONS]
+    blocks += [{"consistency": rule} for rule in RULES]
+    model = dataclasses.replace(MODEL, width=8, heads=2)
+    params = []
+    for block in blocks:
+        scheme = cut_scheme(("site", 4, block), model=model, offload="parameters")
+        if not any(each.severity == "error" for each in check_legality(scheme)):
+            params.append(pytest.param(scheme, id=str(*block.values())))
+    return params
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", _list_exchanges())
+def test_every_legal_exchange_follows_the_reference(scheme: Any) -> None:
+    with jax.enable_x64(True):
+        program = cut_program(scheme)
+        program.certify()
+        pair = Pair(program, ReferenceEngine(scheme, program.task))
+        follow_copies(pair, tokens_at, steps=5, tolerance=1e-10)

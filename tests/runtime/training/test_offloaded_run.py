@@ -100,3 +100,5 @@ def test_private_sites_resume_with_their_anchors_and_residuals(tmp_path: Path) -
     weights = read_run(tmp_path / "run").tensors
     for name, expected in read_run(tmp_path / "calm").tensors.items():
         np.testing.assert_allclose(weights[name], expected, rtol=0, atol=1e-10)
+    rule = "replicas.site.consistency=elastic(every=2)"
+    run(f"run --out run --change --set train.steps=8 --set {rule}")
