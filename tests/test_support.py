@@ -40,7 +40,9 @@ def write_scheme(
 
 
 def write_period(rule):
-    return write_scheme(SITES % f"consistency = local(every = 1, adaptive = {rule})")
+    return write_scheme(
+        SITES % f"consistency = local(every = 1, adaptive = {rule})", data=SPLIT
+    )
 
 
 # A scheme with each need and no other. A new row of the table fails without one.

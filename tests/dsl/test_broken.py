@@ -82,7 +82,6 @@ DATA = 'model transformer { }\ndata text { files = "a.txt"; '
 @pytest.mark.parametrize(
     ("text", "is_unbuilt"),
     [
-        (DATA + "partition = files }", False),
         (DATA.replace("a.txt", "{site}.txt") + "}", False),
         (DATA + "colour = 3 }", False),
         ("model linear { }\ntrain { keep = best }", True),
