@@ -31,7 +31,8 @@ class Need(Enum):
     POPULATION = "a population"
     ENSEMBLE = "an ensemble"
     ROWS = "`rows`"
-    OFFLOAD = "`offload`"
+    OFFLOAD = "`offload = optimizer`"
+    STREAMED = "`offload = parameters`"
     BY_RATE = "`adaptive = by_rate`"
     BY_LOSS = "`adaptive = by_loss`"
     POLICY = "a `policy`"
@@ -83,9 +84,10 @@ SUPPORT = {
     },
     Need.ENSEMBLE: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
     Need.ROWS: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
-    Need.OFFLOAD: {
+    Need.OFFLOAD: {" ".join(RUNNERS): WORKS},
+    Need.STREAMED: {
         _IN_ONE_PROGRAM: WORKS,
-        "actors serve": Cell("not yet", "a member's step cannot be cut into turns"),
+        "actors serve": Cell("not yet", "a member computes its gradient in one turn"),
     },
     Need.BY_RATE: {**_ADAPTIVE, "actors serve compare_to": WORKS},
     Need.BY_LOSS: {
@@ -126,7 +128,8 @@ def list_needs(scheme: Scheme) -> list[Need]:
         Need.POPULATION: roles.has_population(scheme),
         Need.ENSEMBLE: roles.has_ensemble(scheme),
         Need.ROWS: any(roles.iter_strategies(scheme, Rows)),
-        Need.OFFLOAD: scheme.train.offload != "none",
+        Need.OFFLOAD: scheme.train.offload == "optimizer",
+        Need.STREAMED: scheme.train.offload == "parameters",
         Need.BY_RATE: isinstance(adaptive, ByRate),
         Need.BY_LOSS: isinstance(adaptive, ByLoss),
         Need.POLICY: scheme.policy is not None,

@@ -61,7 +61,11 @@ SCHEMES = {
     Need.ROWS: write_scheme(
         OVER % "rows", model="clicks { rows = 16; dim = 2; width = 4; layers = 1 }"
     ),
-    Need.OFFLOAD: write_scheme(train="offload = optimizer"),
+    Need.OFFLOAD: write_scheme(data=SPLIT, train="offload = optimizer"),
+    Need.STREAMED: write_scheme(
+        model="transformer { layers = 1; width = 8; heads = 2; context = 4 }",
+        train="offload = parameters",
+    ).replace(f"table {{ {TABLE};", "text {"),
     Need.BY_RATE: write_period("by_rate(longer = [2])"),
     Need.BY_LOSS: write_period("by_loss(longer = [2])"),
     Need.POLICY: write_scheme(SITES % "" + "\npolicy { every = 1 }", data=SPLIT),

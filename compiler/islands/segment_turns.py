@@ -4,6 +4,7 @@ A value belongs to a layer if it derives from that layer's optimizer state and n
 It is computed in the layer's turn, and waits in host memory for any later segment.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -44,10 +45,10 @@ class SegmentTurns:
 
     def compile(
         self, run: Any, jaxpr: Jaxpr, specs: Any, num_waiting: int, num_donated: int
-    ) -> Any:
+    ) -> Callable[..., Any]:
         """Returns `run` in turns. Its first `num_waiting` outputs are intermediate."""
         layers, mesh = self._layers, self._mesh
-        outputs = [v if isinstance(v, Var) else None for v in jaxpr.outvars]
+        outputs: Any = [v if isinstance(v, Var) else None for v in jaxpr.outvars]
         owned = [v for v in list_defined_vars(jaxpr.eqns) if v in layers]
         on_host = [v in layers for v in outputs[:num_waiting]]
         on_host += [v in self._new for v in outputs[num_waiting:]]

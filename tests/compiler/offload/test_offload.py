@@ -270,8 +270,8 @@ def test_refusals_of_what_a_file_does_not_show() -> None:
     coupled = optax.chain(optax.adam(0.1), optax.clip_by_global_norm(1.0))
     with pytest.raises(ValueError, match="state of one layer at a time"):
         build_program(scheme, make_task(scheme, Tokens(), optimizer=coupled), SHAPES)
-    [problem] = list_objections(_scheme("optimizer", ("host", 2, {})), "actors")
-    assert "`offload`" in problem
+    [problem] = list_objections(_scheme("parameters", ("host", 2, {})), "actors")
+    assert "`offload = parameters`" in problem
 
 
 @pytest.mark.slow

@@ -113,6 +113,7 @@ def test_the_commands_serve_and_join_train_the_simulated_model(consortium):
         ("compression = topk(density = 0.2)", {}),
         (f"{STREAMING}; compression = tile_topk(density = 0.2)", {}),
         ("consistency = pipelined", {}),
+        (DILOCO, {"train": "offload = optimizer; evaluate = 8; checkpoint = 8"}),
         (DILOCO, {"chips": "parallelism { zero over chip }"}),
         ("consistency = local(every = 5, correction = scaffold)", {}),
         ("centralization = gossip", {"sites": 4}),
