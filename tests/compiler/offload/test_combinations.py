@@ -16,6 +16,7 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary import Lora, Ternary
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.comparison import follow_copies
@@ -171,3 +172,19 @@ def test_every_legal_exchange_follows_the_reference(scheme: Any) -> None:
         program.certify()
         pair = Pair(program, ReferenceEngine(scheme, program.task))
         follow_copies(pair, tokens_at, steps=5, tolerance=1e-10)
+
+
+@pytest.mark.slow
+def test_adapters_draw_the_same_random_numbers_as_without_offload() -> None:
+    site, results = ("site", 2, {"compression": Ternary()}), []
+    with jax.enable_x64(True):
+        for offload in ("none", "parameters"):
+            model = dataclasses.replace(MODEL, layers=2)
+            scheme = cut_scheme(site, model=model, adapt=Lora(2), offload=offload)
+            program = cut_program(scheme)
+            state = program.init(jax.random.key(0))
+            for step in range(3):
+                state, _ = program.step(state, tokens_at(step))
+            results.append(jax.tree.leaves(program.local_params(state)))
+    for plain, offloaded in zip(*results, strict=True):
+        np.testing.assert_allclose(offloaded, plain, rtol=0, atol=1e-10)

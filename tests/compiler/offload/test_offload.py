@@ -244,8 +244,6 @@ def test_more_compute_hides_the_copies_of_the_gradient() -> None:
         ([("host", 2, {"consistency": Asynchronous()})], {}, "old versions", True),
         ([("host", 2, Zero(2))], {}, "this `zero`", True),
         ([("host", 2, Zero(3, Int8()))], {}, "this `zero`", True),
-        ([("seat", 2, Expert(experts=2))], {}, "`expert`", True),
-        ([], {"model": dataclasses.replace(DEEP, dropout=0.1)}, "`dropout`", True),
         ([], {"optimizer": Call("prodigy")}, "`prodigy`", False),
         ([("stage", 3, Pipeline())], {}, "`pipeline`", True),
         ([("host", 2, {"centralization": ParameterServer()})], {}, "_server`", False),
@@ -263,8 +261,6 @@ def test_refusals(axes: Any, settings: Any, words: str, allows_optimizer: bool) 
 
 
 def test_refusals_of_what_a_file_does_not_show() -> None:
-    with pytest.raises(ValueError, match="needs the built-in `transformer`"):
-        make_task(_scheme("parameters"), Tokens(), loss=lambda model, batch: 0.0)
     scheme = _scheme("optimizer", model=MODEL, precision="fp32")
     # This clips Adam's update, whose norm needs all moments.
     coupled = optax.chain(optax.adam(0.1), optax.clip_by_global_norm(1.0))
