@@ -26,6 +26,7 @@ from diamond.compiler.offload.gradient import differentiate_by_blocks
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
+from diamond.compiler.plan.axes import to_local_tensor
 from diamond.compiler.plan.scopes import (
     name_strategy_scope,
     parse_branch_fractions,
@@ -99,12 +100,14 @@ def count_collectives(
         )
         owned = to_shapes(plan.local_tensors)
         of_update += _trace_collectives(plan, model.to_stored, owned)
-        if is_local:
-            return (*placeholders, *_group_traffic(plan, of_update))
         model = replace(model, axes=tuple(a for a in axes if a not in partition.axes))
+        if is_local and all(axis.holds_replicas for axis in model.axes):
+            return (*placeholders, *_group_traffic(plan, of_update))
         num_shards = math.prod(a.size for a in partition.axes if a.splits_batch)
         batch_shapes = resize_batch(batch_shapes, 1, num_shards)
-        param_shapes = task.abstract_params()
+        sizes = plan.axis_sizes | {axis.name: 1 for axis in partition.axes}
+        whole = to_shapes([to_local_tensor(tensor, sizes) for tensor in tensors])
+        param_shapes = jax.tree.unflatten(jax.tree.structure(param_shapes), whole)
 
     def step(params: Any, variables: Any, batch: Any) -> Any:
         """Runs the parts of a training step that communicate within a replica."""

@@ -109,7 +109,7 @@ def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
     """Returns the axes to delegate to XLA, or None if the step is all manual.
 
     Raises:
-        ValueError: If one of them would have to compress its gradients.
+        ValueError: If a `zero` among them has a codec, or meets a manual strategy.
     """
     axes = [axis for axis in axes if axis.size > 1]
     causes = [axis for axis in axes if isinstance(axis.strategy, _LAYER_STRATEGIES)]
@@ -122,4 +122,11 @@ def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
             "for this is not built yet: remove its `compression`"
         )
     zero = [axis for axis in axes if isinstance(axis.strategy, vocabulary.Zero)]
+    manual = [a for a in axes if not a.holds_replicas and a not in (*zero, *causes)]
+    if zero and manual:
+        raise ValueError(
+            f"XLA's partitioner cannot take `zero over {zero[0].name}` beside the "
+            f"strategy of `{manual[0].name}`; support for this is not built yet: use "
+            "replicas instead of `zero`"
+        )
     return XlaPartition((*zero, *causes))

@@ -85,7 +85,7 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
     has_variables = task.variables is not None
     if not task.has_sharded_layers:
         if count_devices(scheme, Tensor, Sequence, Expert) > 1:
-            return 1  # XLA's partitioner computes what one device would.
+            return count_devices(scheme, Rows)  # XLA's axes compute as one device.
     elif find_strategy(scheme, Expert) is not None:
         # Tokens compete for expert capacity within one microbatch of one device.
         num_microbatches = 1 if has_variables else len(order_microbatches(scheme))

@@ -166,10 +166,10 @@ def _backward(
         use_early = hop <= ring.rank
         kv_early, kv_late = kv.split_chunks()
         ids_early, ids_across, ids_late = _pair_documents(ids, ring, hop)
-        dq, dkv = attend_chunk_vjp(late, *kv_early, ids_across)
+        dq, dkv = attend_chunk_vjp(late, kv_early.k, kv_early.v, ids_across)
         queries, kv_chunk = tree_where(use_early, (early, kv_early), (late, kv_late))
         ids_chunk = tree_where(use_early, ids_early, ids_late)
-        chunk_grads = attend_chunk_vjp(queries, *kv_chunk, ids_chunk)
+        chunk_grads = attend_chunk_vjp(queries, kv_chunk.k, kv_chunk.v, ids_chunk)
         # The chunks that were not selected get no gradient from the second product.
         zeros = jax.tree.map(jnp.zeros_like, chunk_grads)
         dq_early, dkv_early = tree_where(use_early, chunk_grads, zeros)

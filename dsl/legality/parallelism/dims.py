@@ -23,7 +23,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.vocabulary import parallelism
+from diamond.dsl.vocabulary import Term, parallelism
 from diamond.dsl.vocabulary.groups import find_adapted_layer
 from diamond.dsl.vocabulary.parallelism import (
     ANNOTATED_EXPERT,
@@ -216,7 +216,7 @@ def _check_any_sharded(
     scheme: Scheme,
     params: Sequence[NamedParameter],
     axis: Axis,
-    strategy: Tensor | Expert,
+    strategy: Term,
 ) -> Iterator[Finding]:
     """Requires an axis to shard at least one dim."""
     has_experts = isinstance(strategy, Expert)
@@ -242,7 +242,7 @@ def _check_any_sharded(
 
 
 def _check_parameter(
-    scheme: Scheme, param: NamedParameter, axis: Axis, strategy: Tensor | Expert
+    scheme: Scheme, param: NamedParameter, axis: Axis, strategy: Term
 ) -> Iterator[Finding]:
     """Checks the number of a parameter's dim names and the sharded dim's size."""
     names = resolve_dim_names(scheme, param)
