@@ -234,7 +234,8 @@ def _read_step(
                     f"the replica groups of\n{collective.line}"
                 )
             is_within = plan.partitioned_axes.issuperset(collective.spanned_axes)
-            if is_within and scopes and scopes[-1] in collective.line:
+            labels = f"{SCOPE}{collective.scope} {collective.line}"  # outer ones too
+            if is_within and scopes and scopes[-1] in labels:
                 inserted.append(collective)
             else:
                 explicit.append(collective)
