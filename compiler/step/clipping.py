@@ -121,4 +121,6 @@ def find_param_sharding_axes(plan: Plan) -> tuple[ShardingAxis, ...]:
     for phase in plan.agreements:
         if isinstance(phase.centralization, ParameterServer):
             return find_sharding_axes(wires, [(phase.axis, *plan.shard_axes)])
-    return find_sharding_axes(wires, [tensor.axes for tensor in plan.tensors])
+    # A frozen parameter adds zero, and XLA drops a collective of nothing but zeros.
+    cutting_axes = [t.axes if t.needs_gradient else () for t in plan.tensors]
+    return find_sharding_axes(wires, cutting_axes)

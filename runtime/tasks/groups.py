@@ -5,7 +5,7 @@ that parameter in a row of `blocks/mlp/up/kernel`, and rows can differ only in `
 """
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeAlias
 
 import jax
 import jax.numpy as jnp
@@ -26,7 +26,7 @@ from diamond.dsl.vocabulary.training import Call, Group, Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.tasks.muon.matrices import format_path
 
-Optimizer = optax.GradientTransformation
+Optimizer: TypeAlias = optax.GradientTransformation
 
 
 class ParamGroups:

@@ -112,16 +112,22 @@ SHARD = '; shard "*/up/kernel" (embed, mlp); shard "*/down/[ak]*" (mlp, embed) }
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "mesh",
-    [over("zero(stage = 3)"), PIPELINE, over("tensor")[:-2] + SHARD],
-    ids=["zero", "pipeline", "tensor"],
+    ("mesh", "extra"),
+    [
+        (over("zero(stage = 3)"), "remat = block"),
+        (PIPELINE, ""),
+        (over("tensor")[:-2] + SHARD, ""),
+        ("", "offload = parameters"),
+    ],
+    ids=["zero", "pipeline", "tensor", "offload"],
 )
-def test_an_own_model_equals_one_device(load, mesh):
+def test_an_own_model_equals_one_device(load, mesh, extra):
     train = f"{EXACT}; adapt = lora(rank = 2); {HEAD}"
     expected = find_changes(load(DIGITS, train), model=Own)
     for path, change in expected.items():
         assert change.any() == ("adapter" in path or "head" in path), path
-    assert_alike(find_changes(load(DIGITS + mesh, train), model=Own), expected)
+    scheme = load(DIGITS + mesh, f"{train}; {extra}")
+    assert_alike(find_changes(scheme, model=Own), expected)
 
 
 @pytest.mark.slow
