@@ -120,14 +120,16 @@ def _forward(
         kv = ring.shift(kv)
         kv_early, kv_late = kv.split_chunks()
         ids_early, ids_across, ids_late = _pair_documents(ids, ring, hop)
-        late = merge_sums(late, attend_chunk(q_late, *kv_early, ids_across))
+        late = merge_sums(
+            late, attend_chunk(q_late, kv_early.k, kv_early.v, ids_across)
+        )
         # The second product is of the early chunks if the keys come from a lower rank,
         # and of the late chunks otherwise. Selecting operands avoids computing both.
         use_early = hop <= ring.rank
         q_chunk, kv_chunk, ids_chunk = tree_where(
             use_early, (q_early, kv_early, ids_early), (q_late, kv_late, ids_late)
         )
-        chunk_sums = attend_chunk(q_chunk, *kv_chunk, ids_chunk)
+        chunk_sums = attend_chunk(q_chunk, kv_chunk.k, kv_chunk.v, ids_chunk)
         merged = merge_sums(tree_where(use_early, early, late), chunk_sums)
         early, late = tree_where(use_early, (merged, late), (early, merged))
         return (early, late, kv), None
