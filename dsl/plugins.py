@@ -99,7 +99,7 @@ def data(function: Function) -> Function:
         ...     return diamond.dataset({"x": np.zeros((99, 2))}, batch=batch)
         >>> from diamond.dsl.load import load_text
         >>> load_text("data noise { batch = 8 }")[0].data
-        Noise(batch=8)
+        Noise(batch=8, partition=None)
     """
     return _register_term("data", function, PluginData)
 
