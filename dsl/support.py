@@ -7,7 +7,7 @@ provide for. A runner asks the table once, and names no feature itself.
 from enum import Enum
 from typing import Literal, NamedTuple
 
-from diamond.dsl.vocabulary import ByLoss, ByRate, Rows, Scheme, Table, members, roles
+from diamond.dsl.vocabulary import ByLoss, ByRate, Scheme, Table, members, roles
 from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.dsl.vocabulary.tables import term_name
 
@@ -30,7 +30,6 @@ class Need(Enum):
     SUMS = "learning by sums"
     POPULATION = "a population"
     ENSEMBLE = "an ensemble"
-    ROWS = "`rows`"
     OFFLOAD = "`offload = optimizer`"
     STREAMED = "`offload = parameters`"
     BY_RATE = "`adaptive = by_rate`"
@@ -83,7 +82,6 @@ SUPPORT = {
         "sweep": Cell("never", "it searches `vary` itself, within one run"),
     },
     Need.ENSEMBLE: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
-    Need.ROWS: {_IN_ONE_PROGRAM: WORKS, "actors serve": _ONE_MODEL},
     Need.OFFLOAD: {" ".join(RUNNERS): WORKS},
     Need.STREAMED: {
         _IN_ONE_PROGRAM: WORKS,
@@ -127,7 +125,6 @@ def list_needs(scheme: Scheme) -> list[Need]:
         Need.SUMS: learns_by_sums(scheme.model),
         Need.POPULATION: roles.has_population(scheme),
         Need.ENSEMBLE: roles.has_ensemble(scheme),
-        Need.ROWS: any(roles.iter_strategies(scheme, Rows)),
         Need.OFFLOAD: scheme.train.offload == "optimizer",
         Need.STREAMED: scheme.train.offload == "parameters",
         Need.BY_RATE: isinstance(adaptive, ByRate),

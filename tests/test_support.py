@@ -58,9 +58,6 @@ SCHEMES = {
         OVER % "population(every = 1)" + f"\nvary {{ {RATE} = 0.01 .. 0.1 }}"
     ),
     Need.ENSEMBLE: write_scheme(OVER % "ensemble"),
-    Need.ROWS: write_scheme(
-        OVER % "rows", model="clicks { rows = 16; dim = 2; width = 4; layers = 1 }"
-    ),
     Need.OFFLOAD: write_scheme(data=SPLIT, train="offload = optimizer"),
     Need.STREAMED: write_scheme(
         model="transformer { layers = 1; width = 8; heads = 2; context = 4 }",

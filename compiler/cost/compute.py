@@ -57,7 +57,8 @@ def _get_work(plan: Plan) -> Work:
 
 def _count_update_bytes(plan: Plan) -> int:
     """Counts a read of the gradients, and a read and a write of all that is updated."""
-    num_values = sum(t.elements for t in plan.local_tensors if t.is_updated)
+    tensors = plan.cut_tables(plan.local_tensors)
+    num_values = sum(t.elements for t in tensors if t.is_updated)
     # A moving average reads the parameters once more, and rewrites itself.
     num_passes = 3 if plan.average_decay is None else 6
     return num_passes * num_values * count_value_bytes(plan) + 2 * plan.optimizer_bytes

@@ -26,8 +26,7 @@ def count_transfers(plan: Plan) -> dict[str, Transfers]:
     """Returns the copies in each phase of a step, on average over a period."""
     size, state = count_value_bytes(plan), plan.optimizer_bytes
     if plan.has_host_tables:
-        num_values = sum(plan.local_tensors[t.leaf].elements for t in plan.tables)
-        rows = plan.num_row_arrays * num_values * size
+        rows = size * sum(t.updated * plan.count_row_values(t) for t in plan.tables)
         return {"rows": Transfers(rows, rows)}
     if plan.offload != "parameters":
         return {"update": Transfers(state, state)} if plan.offload != "none" else {}

@@ -7,12 +7,14 @@ consecutive parts of every embedding table, and has a copy of all other paramete
     2. each owner takes the rows that anyone wants, and sends them    all-to-all
     3. each device differentiates its loss with respect to these copies
     4. the gradients return to the owners, which add them up          all-to-all
-    5. the optimizer updates those rows, and their part of its state
+    5. `zero` and synchronous replicas add theirs, with the numbers   all-gather
+    6. the optimizer updates those rows, and their part of its state
 
-Every process reads the whole batch, so no row numbers are sent.
+Any other exchange sees a table as a sharded parameter, and sends all of it.
 
 Cost: with a capacity of C rows of width D, a device sends 2 (N - 1) C D values for each
-table, and all-reduces the other gradients. Nothing depends on the length of a table.
+table, and all-reduces the other gradients. Step 5 over M members sends (M - 1) N C
+(D + 2) values. Neither depends on the length of a table.
 
 Special cases: SGD without momentum and Adagrad leave a row alone if its gradient is
 zero, so they follow the dense table. Adam is *lazy*: the moments of a row decay only in
@@ -23,22 +25,28 @@ and recommendation systems", arXiv 1906.00091, 2019, which deals out whole table
 """
 
 import dataclasses
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.plan import MeshAxis, TableSpec
-from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
-from diamond.dsl.vocabulary import Rows
+from diamond.compiler.parallelism.optimizer_state import label_param_arrays
+from diamond.compiler.plan import MeshAxis, Plan, TableSpec, find_strategy_axis
+from diamond.compiler.plan.scopes import SCOPE
+from diamond.dsl.vocabulary import Rows, Zero
 
 # Batch key of `int32[devices, ...]`: the `Routes` of all tables, side by side.
 ROUTES = "diamond.routes"
+# A row's gradient ends with its number, as two digits that fp32 holds exactly. It thus
+# stays one array wherever a step is cut, and one message.
+_BASE = 2**16
 
 
 class RowError(ValueError):
@@ -115,12 +123,13 @@ def split_routes(packed: Any, tables: Sequence[TableSpec], size: int) -> list[Ro
     return [Routes(*parts[i : i + 3]) for i in range(0, len(parts), 3)]
 
 
-def make_routes_shape(
-    tables: Sequence[TableSpec], size: int, num_devices: int
-) -> dict[str, jax.ShapeDtypeStruct]:
-    """Returns what tables add to the batch of so many devices of an axis of `size`."""
-    shape = num_devices, sum(_list_lengths(tables, size))
-    return {ROUTES: jax.ShapeDtypeStruct(shape, np.int32)} if tables else {}
+def make_routes_shape(plan: Plan, sizes: Mapping[str, int]) -> dict[str, Any]:
+    """Returns what tables add to the batch of a mesh, whose other axes have size 1."""
+    if (axis := find_rows_axis(plan.axes)) is None:
+        return {}
+    count = math.prod(sizes.get(a.name, 1) for a in plan.axes if a.splits_batch)
+    shape = count, sum(_list_lengths(plan.tables, axis.size))
+    return {ROUTES: jax.ShapeDtypeStruct(shape, np.int32)}
 
 
 def _list_lengths(tables: Sequence[TableSpec], size: int) -> list[int]:
@@ -202,48 +211,154 @@ def find_rows_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
     return next((axis for axis in axes if isinstance(axis.strategy, Rows)), None)
 
 
-@dataclasses.dataclass(frozen=True)
+def find_row_arrays(
+    tables: Sequence[TableSpec], params: Any, optimizer: Any
+) -> dict[int, TableSpec]:
+    """Maps the leaves of `(params, optimizer)` that are updated by rows to tables."""
+    treedef = jax.tree.structure(params)
+    labels = jax.tree.unflatten(treedef, range(treedef.num_leaves))
+    leaves = jax.tree.leaves((labels, label_param_arrays(optimizer, labels, -1)))
+    by_leaf = {table.leaf: table for table in tables if table.updated}
+    return {i: by_leaf[leaf] for i, leaf in enumerate(leaves) if leaf in by_leaf}
+
+
+def map_leaves(fn: Callable[..., Any], tree: Any, others: Mapping[int, Any]) -> Any:
+    """Replaces the leaf at each key of `others` with `fn(leaf, value)`."""
+    leaves, treedef = jax.tree.flatten(tree)
+    for position, other in others.items():
+        leaves[position] = fn(leaves[position], other)
+    return jax.tree.unflatten(treedef, leaves)
+
+
+def shorten_tables(shapes: Any, arrays: Mapping[int, TableSpec], size: int) -> Any:
+    """Cuts the shapes of `find_row_arrays` to the rows that `size` devices update."""
+
+    def shorten(x: Any, table: TableSpec) -> jax.ShapeDtypeStruct:
+        shape = *x.shape[:-2], size * table.updated, x.shape[-1]
+        return jax.ShapeDtypeStruct(shape, x.dtype)
+
+    return map_leaves(shorten, shapes, arrays)
+
+
+def take_rows(table: jax.Array, ids: jax.Array) -> Any:
+    """Returns some rows of a table that is about to be written in place."""
+    # XLA would copy a table if it read the old rows in the kernel that writes the new.
+    return jax.lax.optimization_barrier(jnp.take(table, ids.ravel(), 0, mode="clip"))
+
+
+def put_rows(table: jax.Array, ids: jax.Array, rows: jax.Array) -> jax.Array:
+    """Writes distinct rows, except those beyond the table."""
+    return table.at[ids.ravel()].set(rows, mode="drop", unique_indices=True)
+
+
 class RowGroup:
-    """The devices that share the tables. Methods must run inside `shard_map`."""
+    """What tables add to a step, inside `shard_map`. Without any, that is nothing."""
 
-    group: DeviceGroup
-    tables: tuple[TableSpec, ...]
+    def __init__(self, axes: Sequence[MeshAxis], tables: Sequence[TableSpec]) -> None:
+        self._axes, self._tables = axes, tables
+        self._sparse = {table.leaf: table for table in tables if table.updated}
+        axis = find_rows_axis(axes) or MeshAxis("", 1)
+        self.group = DeviceGroup(axis.name, axis.size, f"{SCOPE}{axis.name}.rows")
+        # The host then takes and puts the rows, and the state has only those.
+        self._is_on_host = getattr(axis.strategy, "store", None) == "host"
 
-    def fetch(self, params: Any, routes: Sequence[Routes]) -> Any:
-        """Replaces each table's owned rows with the rows that this device wants."""
-        leaves, treedef = jax.tree.flatten(params)
-        for table, route in zip(self.tables, routes, strict=True):
-            if self.group.size > 1:  # A single device wants just what it owns.
-                rows = jnp.take(leaves[table.leaf], route.places, 0, fill_value=np.nan)
-                leaves[table.leaf] = self.group.all_to_all(rows, 0, 0)
-        return jax.tree.unflatten(treedef, leaves)
+    def _map(self, fn: Callable[..., Any], tree: Any, batch: Any) -> Any:
+        """Applies `fn(leaf, table, routes)` to the tables of a tree."""
+        if ROUTES not in batch:
+            return tree
+        routes = split_routes(batch[ROUTES][0], self._tables, self.group.size)
+        pairs = {t.leaf: (t, r) for t, r in zip(self._tables, routes, strict=True)}
+        return map_leaves(lambda x, pair: fn(x, *pair), tree, pairs)
 
-    def label(self, params: Any, routes: Sequence[Routes]) -> Any:
+    def fetch(self, params: Any, batch: Any) -> Any:
+        """Replaces each table's shard with the rows that this device wants."""
+
+        def fetch(shard: jax.Array, table: TableSpec, routes: Routes) -> Any:
+            rows = shard if self._is_on_host else take_rows(shard, routes.owned)
+            if self.group.size == 1:  # A single device wants just what it owns.
+                return rows
+            rows = jnp.take(rows, routes.places, 0, fill_value=np.nan)
+            return self.group.all_to_all(rows, 0, 0)
+
+        return self._map(fetch, params, batch)
+
+    def label(self, params: Any, batch: Any) -> Any:
         """Gives the fetched rows their numbers, so that a model can look them up."""
-        leaves, treedef = jax.tree.flatten(params)
-        for table, route in zip(self.tables, routes, strict=True):
-            rows = leaves[table.leaf]
-            leaves[table.leaf] = RowSubset(rows, route.wanted, table.path, table.rows)
-        return jax.tree.unflatten(treedef, leaves)
+        return self._map(
+            lambda x, t, r: RowSubset(x, r.wanted, t.path, t.rows), params, batch
+        )
 
-    def reduce(self, gradients: Any, routes: Sequence[Routes]) -> Any:
+    def reduce(self, gradients: Any, batch: Any) -> Any:
         """Sums the gradients of the fetched rows at their owners, and all others."""
-        if self.group.size == 1:
-            return gradients
-        leaves, treedef = jax.tree.flatten(gradients)
-        for table, route in zip(self.tables, routes, strict=True):
-            rows = self.group.all_to_all(leaves[table.leaf], 0, 0)
-            leaves[table.leaf] = jax.ops.segment_sum(rows, route.places, table.owned)
-        positions = {table.leaf for table in self.tables}
-        are_tables = [leaf in positions for leaf in range(len(leaves))]
-        return self.group.sum_unsharded(jax.tree.unflatten(treedef, leaves), are_tables)
+        group = self.group
+
+        def reduce(rows: jax.Array, table: TableSpec, routes: Routes) -> jax.Array:
+            if group.size > 1:
+                rows = group.all_to_all(rows, 0, 0)
+                rows = jax.ops.segment_sum(rows, routes.places, table.owned)
+            numbered = _add_numbers(routes.owned, rows)
+            if zero := find_strategy_axis(self._axes, Zero):
+                numbered = self._sum_rows(numbered, table, zero, np.ones(zero.size))
+            if table.updated:
+                return numbered
+            zeros = jnp.zeros((table.rows // group.size, rows.shape[1]), rows.dtype)
+            return put_rows(zeros, *_split_numbers(numbered))
+
+        count, dealt = len(jax.tree.leaves(gradients)), [t.leaf for t in self._tables]
+        skips = [group.size == 1 or i in dealt for i in range(count)]
+        return group.sum_unsharded(self._map(reduce, gradients, batch), skips)
+
+    def average(self, gradients: Any) -> Any:
+        """Averages the rows' gradients over the replicas that exchange only those."""
+
+        def average(numbered: jax.Array, table: TableSpec) -> jax.Array:
+            for axis in reversed(self._axes):
+                if axis.name in table.synchronous and axis.size > 1:
+                    is_weighted = axis.name in table.weighted
+                    counts = np.array(axis.examples if is_weighted else [1] * axis.size)
+                    shares = counts / counts.sum()
+                    numbered = self._sum_rows(numbered, table, axis, shares)
+            return numbered
+
+        return map_leaves(average, gradients, self._sparse)
+
+    def _sum_rows(
+        self, numbered: jax.Array, table: TableSpec, axis: MeshAxis, weights: Any
+    ) -> jax.Array:
+        """Returns the weighted sum over an axis, for the rows that any member has."""
+        with jax.named_scope(f"{SCOPE}{axis.name}.rows"):
+            ids, rows = _split_numbers(jax.lax.all_gather(numbered, axis.name))
+        size = min(ids.size, table.rows // self.group.size)
+        union = jnp.unique(ids, size=size, fill_value=table.rows)
+        union = jnp.where(union < table.rows, union, table.rows + jnp.arange(size))
+        places = jnp.searchsorted(union, ids)
+        total = jnp.zeros((size, rows.shape[-1]), rows.dtype)
+        # One scatter would add in any order on a GPU, and let the members drift apart.
+        for rank, weight in enumerate(weights.tolist()):
+            total = total.at[places[rank]].add(weight * rows[rank], mode="drop")
+        return _add_numbers(union, total)
+
+    def optimize(self, optimizer: Any, gradients: Any, state: Any, params: Any) -> Any:
+        """Returns `(params, state)` after an update of all that has a gradient."""
+        leaves = jax.tree.leaves(gradients)
+        parts = {i: _split_numbers(leaves[i]) for i in self._sparse}
+        gradients = map_leaves(lambda _, part: part[1], gradients, parts)
+        ids = {}
+        if parts and not self._is_on_host:
+            arrays = find_row_arrays(self._tables, params, state)
+            ids = {i: parts[table.leaf][0] for i, table in arrays.items()}
+        old = jax.tree.leaves((params, state))
+        params, state = map_leaves(take_rows, (params, state), ids)
+        updates, state = optimizer.update(gradients, state, params)
+        new = optax.apply_updates(params, updates), state
+        targets = {i: (old[i], x) for i, x in ids.items()}
+        return map_leaves(lambda rows, target: put_rows(*target, rows), new, targets)
 
 
-def make_row_group(
-    axes: Sequence[MeshAxis], tables: Sequence[TableSpec]
-) -> RowGroup | None:
-    """Returns the group of the axis of `rows`, or None if there is none."""
-    if (axis := find_rows_axis(axes)) is None:
-        return None
-    scope = SCOPE + name_strategy_scope(axis)
-    return RowGroup(DeviceGroup(axis.name, axis.size, scope), tuple(tables))
+def _add_numbers(ids: jax.Array, rows: jax.Array) -> jax.Array:
+    return jnp.hstack([rows, jnp.stack(jnp.divmod(ids, _BASE), 1).astype(rows.dtype)])
+
+
+def _split_numbers(numbered: jax.Array) -> tuple[jax.Array, jax.Array]:
+    digits = numbered[..., -2:].astype(np.int32)
+    return digits[..., 0] * _BASE + digits[..., 1], numbered[..., :-2]

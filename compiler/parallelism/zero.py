@@ -87,16 +87,18 @@ class ZeroGroup(DeviceGroup):
         stage: ZeRO stage, 1, 2 or 3.
         dims: Sharded dim of each parameter, or None if the parameter is replicated.
         buckets: Leaf indices of the sharded parameters, one tuple per collective.
+        unreduced: Those of replicated parameters whose gradients the caller sums.
     """
 
     stage: int
     dims: tuple[int | None, ...]
     buckets: tuple[tuple[int, ...], ...]
+    unreduced: tuple[int, ...] = ()
 
-    @property
-    def are_sharded(self) -> list[bool]:
-        """Whether each parameter is sharded over the axis."""
-        return [dim is not None for dim in self.dims]
+    def sum_replicated(self, gradients: Tree) -> Tree:
+        """All-reduces the gradients of the parameters that the axis does not shard."""
+        skips = [d is not None or i in self.unreduced for i, d in enumerate(self.dims)]
+        return self.sum_unsharded(gradients, skips)
 
     def get_dims(self, indices: Sequence[int]) -> tuple[int, ...]:
         """Returns the sharded dim of each parameter in a bucket."""
@@ -109,6 +111,7 @@ class ZeroGroup(DeviceGroup):
         buckets = [bucket for bucket in self.buckets if bucket[0] in positions]
         return replace(
             self,
+            unreduced=tuple(positions[i] for i in self.unreduced if i in positions),
             dims=tuple(self.dims[index] for index in indices),
             buckets=tuple(tuple(positions[i] for i in bucket) for bucket in buckets),
         )
@@ -155,7 +158,7 @@ class ZeroGroup(DeviceGroup):
 
     def reduce_scatter(self, gradients: Tree) -> Tree:
         """Sums full gradients across devices and returns this device's shards."""
-        gradients = self.sum_unsharded(gradients, self.are_sharded)
+        gradients = self.sum_replicated(gradients)
         return self._map_buckets(gradients, self._scatter_bucket)
 
     def checkpoint(self, loss_fn: Callable[..., Any], remat: str) -> Callable[..., Any]:

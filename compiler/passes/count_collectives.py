@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec
 from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs, make_abstract_mesh
 from diamond.compiler.exchange.wire import to_hlo_dtype
 from diamond.compiler.offload.gradient import differentiate_by_blocks
+from diamond.compiler.parallelism.rows import ROUTES, RowGroup
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
@@ -85,6 +86,7 @@ def count_collectives(
     has_weights = task.weighted_loss is not None or task.logs_means
     is_local = not has_weights and task.variables is None and not task.gathers_batch
     of_update = _trace_clipping(plan, plan.clip) if plan.clip and axes else []
+    of_update += _trace_rows(plan, batch_shapes) if ROUTES in batch_shapes else []
     if all(axis.size == 1 or (axis.holds_replicas and is_local) for axis in axes):
         return _group_traffic(plan, of_update)
     of_update += _trace_optimizer(plan, task, param_shapes)
@@ -132,6 +134,20 @@ def count_collectives(
 
     collectives = _trace_collectives(plan, step, param_shapes, variables, batch_shapes)
     return (*placeholders, *_group_traffic(plan, collectives + of_update))
+
+
+def _trace_rows(plan: Plan, batch_shapes: Any) -> list[_Collective]:
+    """Returns what `rows` sends before and after the gradient."""
+    rows = RowGroup(plan.axes, plan.tables)
+    shards = to_shapes(plan.cut_tables(plan.local_tensors))
+
+    def send(shards: Any, batch: Any) -> Any:
+        fetched = rows.fetch(shards, batch)  # The gradients have the same shapes.
+        gradients = rows.average(rows.reduce(fetched, batch))
+        pairs = zip(gradients, plan.tensors, strict=True)
+        return fetched, [x for x, tensor in pairs if tensor.needs_gradient]
+
+    return _trace_collectives(plan, send, shards, batch_shapes)
 
 
 def _trace_clipping(plan: Plan, max_norm: float) -> list[_Collective]:

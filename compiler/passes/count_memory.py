@@ -53,10 +53,10 @@ def count_memory(plan: Plan) -> Plan:
 def list_stored_tensors(plan: Plan) -> list[TensorSpec]:
     """Returns the part of each parameter that one device holds between steps."""
     # ZeRO stages 1 and 2 update a shard but store the gathered parameters.
-    return plan.cut_tables(
+    return [
         to_local_tensor(drop_gathered_axes(tensor, plan.axes), plan.axis_sizes)
         for tensor in plan.tensors
-    )
+    ]
 
 
 def list_gradient_tensors(plan: Plan) -> list[TensorSpec]:
@@ -75,7 +75,7 @@ def _count_model_state(plan: Plan, dtype: np.dtype[Any]) -> Iterator[MemoryItem]
         return MemoryItem(name, num_elements * dtype.itemsize)
 
     gradients = [t for t in list_gradient_tensors(plan) if t.needs_gradient]
-    yield make_row("parameters", list_stored_tensors(plan))
+    yield make_row("parameters", plan.cut_tables(list_stored_tensors(plan)))
     yield make_row("gradients", gradients)
     yield MemoryItem(_name_optimizer(plan), plan.optimizer_bytes)
     reduce_scatter = make_compressed_reduce_scatter(plan.axes, plan.tensors)
@@ -95,13 +95,11 @@ def _count_model_state(plan: Plan, dtype: np.dtype[Any]) -> Iterator[MemoryItem]
 
 def _count_tables(plan: Plan, dtype: np.dtype[Any]) -> Iterator[MemoryItem]:
     """Yields the size of the tables, of which other items have only a step's rows."""
-    if not plan.tables:
-        return
-    tables = [plan.tensors[table.leaf] for table in plan.tables]
-    num_values = sum(to_local_tensor(t, plan.axis_sizes).elements for t in tables)
+    shards, tables = plan.local_tensors, [t for t in plan.tables if t.updated]
+    count = sum(shards[t.leaf].shape[0] * plan.count_row_values(t) for t in tables)
     place = IN_HOST_MEMORY if plan.has_host_tables else ""
-    num_bytes = plan.num_row_arrays * num_values * dtype.itemsize
-    yield MemoryItem(f"tables with their optimizer state{place}", num_bytes)
+    if num_bytes := count * dtype.itemsize:
+        yield MemoryItem(f"tables with their optimizer state{place}", num_bytes)
 
 
 def _count_exchange_states(plan: Plan, dtype: np.dtype[Any]) -> list[MemoryItem]:

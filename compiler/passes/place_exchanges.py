@@ -56,6 +56,8 @@ def _make_exchanges(plan: Plan, agreement: Agreement) -> Iterator[Exchange]:
         tensor.needs_gradient if rule.subject == "gradients" else tensor.is_updated
         for tensor in plan.tensors
     ]
+    for table in plan.tables:
+        is_exchanged[table.leaf] &= agreement.axis not in table.synchronous
     for index, fragment in enumerate(split_into_fragments(plan.tensors, num_fragments)):
         leaves = tuple(leaf for leaf in fragment if is_exchanged[leaf])
         if not leaves and rule.subject == "parameters":

@@ -12,7 +12,9 @@ from diamond.compiler.passes.place_exchanges import place_exchanges
 from diamond.compiler.passes.run_passes import run_passes
 from diamond.compiler.passes.write_equations import write_equations
 from diamond.compiler.plan import Plan
-from diamond.dsl.vocabulary import Local, ParameterServer, Replicas, Scheme
+from diamond.dsl.legality.parallelism.rows import find_row_exchanges
+from diamond.dsl.vocabulary import Local, ParameterServer, Replicas, Rows, Scheme
+from diamond.dsl.vocabulary.roles import iter_strategies
 
 
 def make_layout_key(scheme: Scheme) -> Hashable:
@@ -23,7 +25,10 @@ def make_layout_key(scheme: Scheme) -> Hashable:
         for block in scheme.replicas
         if isinstance(block.centralization, ParameterServer)
     )
-    return make_mesh_axes(scheme), servers
+    rows = tuple(
+        repr(find_row_exchanges(scheme)) for _ in iter_strategies(scheme, Rows)
+    )
+    return make_mesh_axes(scheme), servers, rows
 
 
 def make_message_key(scheme: Scheme) -> Hashable:

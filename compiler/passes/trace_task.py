@@ -20,9 +20,9 @@ from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
 from diamond.compiler.exchange.tables import make_mixer
 from diamond.compiler.exchange.wire import MessageRecorder
+from diamond.compiler.parallelism import rows
 from diamond.compiler.parallelism.features import INPUTS_KEY, shard_columns
 from diamond.compiler.parallelism.pipeline import count_microbatches
-from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.parallelism.sequence import count_token_chunks
 from diamond.compiler.parallelism.sharding import shard_tensors
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
@@ -31,7 +31,7 @@ from diamond.compiler.passes.check_elementwise import check_elementwise
 from diamond.compiler.passes.count_collectives import count_collectives
 from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
 from diamond.compiler.passes.find_frozen import mark_frozen
-from diamond.compiler.passes.place_tables import place_tables
+from diamond.compiler.passes.place_tables import check_row_updates, place_tables
 from diamond.compiler.passes.run_passes import run_passes
 from diamond.compiler.plan import MeshAxis, Plan, TensorSpec
 from diamond.compiler.plan.agreements import merge_schedules
@@ -217,8 +217,8 @@ def _trace_shapes(
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
     plan = replace(plan, tensors=shard_tensors(tensors, plan.axes))
     device_batch = shard_columns(plan.axes, _shard_tokens(plan.axes, task, batch_shard))
-    plan = place_tables(plan, task, device_batch)
-    device_batch |= make_routes_shape(plan.tables, plan.num_devices, 1)
+    plan = place_tables(scheme, plan, task, device_batch)
+    device_batch |= rows.make_routes_shape(plan, {})
 
     owned_shapes = _find_owned_shapes(scheme, plan, params)
     strategy = _describe_strictest_sharding(scheme)
@@ -226,14 +226,19 @@ def _trace_shapes(
         check_elementwise(
             traits.opaque, params, owned_shapes, strategy, is_stacked=is_stacked
         )
+    check_row_updates(plan, task)
     optimizer_state = jax.eval_shape(task.optimizer.init, owned_shapes)
+    owned = owned_shapes, optimizer_state
+    _, updated = rows.shorten_tables(
+        owned, rows.find_row_arrays(plan.tables, *owned), 1
+    )
     variables = trace_init(get_variables_init(task))
     stored_shapes = _replace_shapes(params, list_stored_tensors(plan))
     return replace(
         plan,
         traffic=count_collectives(plan, task, stored_shapes, variables, device_batch),
         optimizer_tensors=_flatten_to_specs(optimizer_state),
-        optimizer_bytes=count_bytes(optimizer_state),
+        optimizer_bytes=count_bytes(updated),
         batch_bytes=count_bytes(device_batch),
         variables=_flatten_to_specs(variables),
     )

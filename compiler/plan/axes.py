@@ -139,7 +139,10 @@ class TableSpec:
         rows: The length of the whole table.
         lookups: Look-ups of one device in a step, with repeats.
         capacity: Rows in a message from one device to another.
-        owned: The most rows that a device updates in a step.
+        owned: The most rows of its shard that a device serves in a step.
+        updated: The most that it updates, or 0 if the gradient is that of all rows.
+        synchronous: The replica axes that average rows, and omit it from exchanges.
+        weighted: Those among them whose members count by their `examples`.
     """
 
     path: str
@@ -148,6 +151,9 @@ class TableSpec:
     lookups: int
     capacity: int
     owned: int
+    updated: int = 0
+    synchronous: tuple[str, ...] = ()
+    weighted: tuple[str, ...] = ()
 
 
 def to_local_tensor(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> TensorSpec:

@@ -80,7 +80,7 @@ class Plan:
         seed: Seed for randomness in exchanges, such as stochastic rounding.
         work: What one device computes in a step, or None until that has been counted.
         tables: The parameters of which a step touches only some rows. `optimizer_bytes`
-            and `optimizer_tensors` cover just those rows.
+            covers just those rows.
         copies: What a round of a population sends over the outermost axis: a message
             for each member that it replaces.
         offload: What stays in host memory, as in `Train.offload`.
@@ -163,21 +163,20 @@ class Plan:
     def local_tensors(self) -> tuple[TensorSpec, ...]:
         """The shard of each tensor that one device updates and exchanges."""
         sizes = self.axis_sizes
-        return tuple(self.cut_tables(to_local_tensor(t, sizes) for t in self.tensors))
+        return tuple(to_local_tensor(t, sizes) for t in self.tensors)
 
     def cut_tables(self, tensors: Iterable[TensorSpec]) -> list[TensorSpec]:
         """Shortens the tables among a device's tensors to the rows of one step."""
-        rows = {table.path: table.owned for table in self.tables}
+        rows = {table.path: table.updated for table in self.tables if table.updated}
         return [
             replace(t, shape=(rows[t.path], *t.shape[1:])) if t.path in rows else t
             for t in tensors
         ]
 
-    @property
-    def num_row_arrays(self) -> int:
-        """Arrays that a table's row has: its values, and the optimizer's moments."""
-        num_moments = sum(bool(tensor.shape) for tensor in self.optimizer_tensors)
-        return 1 + num_moments // sum(bool(tensor.shape) for tensor in self.tensors)
+    def count_row_values(self, table: TableSpec) -> int:
+        """Returns the values of one row, with those of the optimizer's moments."""
+        count = sum(t.path.endswith(f"/{table.path}") for t in self.optimizer_tensors)
+        return (1 + count) * self.tensors[table.leaf].shape[1]
 
     @property
     def has_host_tables(self) -> bool:

@@ -57,6 +57,8 @@ def _find_violation(plan: Plan) -> str | None:
     if not plan.exchanges:  # The plan has none until `place_exchanges` has run.
         return None
     covered = [exchange.agreement for exchange in plan.exchanges]
+    by_rows = {axis for table in plan.tables for axis in table.synchronous}
+    covered += [each for each in plan.agreements if each.axis in by_rows]
     missing = [agreement for agreement in plan.agreements if agreement not in covered]
     if missing:
         return f"no exchange implements {missing}"

@@ -22,6 +22,7 @@ from diamond.compiler.compat import (
     unwrap_jaxpr,
 )
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
+from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.plan import Plan, Work
 from diamond.compiler.plan.plan import (
     DueExchanges,
@@ -108,6 +109,7 @@ def _trace_step(
     """Returns a step without dead code."""
     context = make_context(plan, task, make_abstract_mesh(plan.mesh_shape))
     batch = dict(repeat_shapes(plan.axes, batch_shapes))
+    batch |= make_routes_shape(plan, plan.axis_sizes)
     return choose_executables(plan).trace_abstract_step(context, due, batch)
 
 

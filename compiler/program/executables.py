@@ -18,6 +18,7 @@ from diamond.compiler.collector import pause_collector
 from diamond.compiler.compat import compile_traced, dce_jaxpr, get_compiler_options
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
+from diamond.compiler.parallelism.rows import ROUTES, make_routes_shape
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.program.abstract_step import AbstractStep
@@ -26,8 +27,9 @@ from diamond.compiler.program.buffer_views import reshape_shards
 from diamond.compiler.program.certify import count_temporary_bytes
 from diamond.compiler.program.consolidation import Consolidation
 from diamond.compiler.program.loss_periods import make_periods
-from diamond.compiler.step.context import StepContext, StepFn, make_context
+from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.ensembles import make_measure
+from diamond.compiler.step.lookups import Router
 from diamond.compiler.step.lower import Lowering
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.shared_arrays import copy_shared
@@ -49,7 +51,6 @@ class Executables:
         eval_shardings: Sharding of each array in an evaluation batch.
         measure: Maps `(consolidate(state), batch)` to replicated per-example metrics.
         measure_locally: `Task.measure` of NumPy parameters, on one device.
-        check_examples: Raises if the model cannot evaluate a batch of host arrays.
         frozen: The parameters that no step changes, donates or copies.
         average: Maintains a running average of the parameters. None if not configured.
         periods: Chooses the periods of the exchanges, between steps.
@@ -98,7 +99,7 @@ class Executables:
         measure = self._consolidation.accept_dims(make_measure(plan.axes, task))
         self.measure = jax.jit(measure, out_shardings=replicated)
         self.measure_locally: Callable[[Params, Any], Metrics] = jax.jit(task.measure)
-        self.check_examples: Callable[[Any], object] = lambda batch: None
+        self._router = Router(plan, task) if plan.tables else None
         self.population = find_population_axis(plan.axes)
 
     @pause_collector()
@@ -283,7 +284,7 @@ class Executables:
 
     def trace_step(self, due: DueExchanges) -> jax.stages.Traced:
         """Traces a step on abstract arguments, without lowering it."""
-        run_step = self._make_step(due)
+        run_step = self._lowering.make_step(due)
 
         def step(
             arrays: StateArrays, frozen: Params, batch: Batch
@@ -296,15 +297,21 @@ class Executables:
         arrays, batch = self._list_step_shapes()
         return jitted.trace(*self.frozen.split_state(arrays), batch)
 
-    def _make_step(self, due: DueExchanges) -> StepFn:
-        return self._lowering.make_step(due)
-
     def _list_step_shapes(self) -> tuple[StateArrays, BatchShapes]:
         return self._single_mesh_arrays, self.batch
 
     def route(self, batch: Mapping[str, Any]) -> dict[str, jax.Array]:
-        """Returns what the host derives from a batch for its step: here, nothing."""
-        return {}
+        """Returns what the host derives from a batch for its step: routes of rows."""
+        if self._router is None:
+            return {}
+        arrays = {k: np.asarray(batch[k], x.dtype) for k, x in self.examples.items()}
+        routes, like = self._router.route(arrays), self.batch[ROUTES]
+        return {ROUTES: put_global_array(routes, like.shape, like.sharding)}
+
+    def check_examples(self, batch: Any) -> None:
+        """Raises if the model cannot evaluate a batch of host arrays."""
+        if self._router is not None:
+            self._router.check_examples(batch)
 
     @property
     def arrays(self) -> StateArrays:
@@ -319,7 +326,14 @@ class Executables:
 
     @cached_property
     def batch(self) -> dict[str, jax.ShapeDtypeStruct]:
-        """A step's batch argument, including rows that gradient coding repeats."""
+        """A step's batch argument: the `examples`, and the result of `route`."""
+        routes = make_routes_shape(self._context.plan, self._mesh.shape)
+        routes = add_shardings(routes, self._context.specs.batch, self._mesh)
+        return self.examples | routes
+
+    @cached_property
+    def examples(self) -> dict[str, jax.ShapeDtypeStruct]:
+        """The arrays of a batch, including rows that gradient coding repeats."""
         shapes = dict(repeat_shapes(self._context.plan.axes, self.batch_shapes))
         return dict(
             add_shardings(shapes, self._context.specs.for_batch(shapes), self._mesh)
@@ -328,9 +342,11 @@ class Executables:
     @cached_property
     def row_indices(self) -> np.ndarray:
         """The global batch index of each row that this process needs for a step."""
-        spans = [find_local_rows(x.shape, x.sharding) for x in self.batch.values()]
+        spans = [find_local_rows(x.shape, x.sharding) for x in self.examples.values()]
         rows = repeat_rows(self._context.plan.axes, self._context.plan.batch)
-        return rows[min(s.start for s in spans) : max(s.stop for s in spans)]
+        start, stop = min(s.start for s in spans), max(s.stop for s in spans)
+        span = self._router.span if self._router else 1
+        return rows if start % span or stop % span else rows[start:stop]
 
 
 def ignores_key(init: Callable[[jax.Array], Any], key: jax.Array) -> bool:

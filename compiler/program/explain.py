@@ -16,6 +16,7 @@ from itertools import accumulate, groupby
 from diamond.compiler.cost.compute import count_value_bytes
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
+from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
 from diamond.compiler.plan import TEMPORARIES, MeshAxis, Message, Plan
 from diamond.compiler.plan.exchanges import Exchange
@@ -309,9 +310,10 @@ def count_dense_bytes(plan: Plan, axis: MeshAxis) -> float:
 
     This is the uncompressed baseline. It is 0 unless `axis` has replicas or `rows`.
     """
-    if axis.strategy is not None and not plan.tables:
+    is_by_rows = axis == find_rows_axis(plan.axes)
+    if axis.strategy is not None and not is_by_rows:
         return 0.0
-    tensors = plan.tensors if plan.tables else plan.local_tensors
+    tensors = plan.tensors if is_by_rows else plan.local_tensors
     num_elements = sum(tensor.elements for tensor in tensors)
     # A ring all-reduce is a reduce-scatter and an all-gather of (N-1)/N each.
     return 2 * (axis.size - 1) / axis.size * num_elements * count_value_bytes(plan)

@@ -184,7 +184,7 @@ class Program:
             # the host avoids sending them between devices.
             batch = {name: self._repeat_rows(array) for name, array in batch.items()}
         shardings = self.executables.batch_shardings
-        arrays = put_batch(batch, self.executables.batch, shardings)
+        arrays = put_batch(batch, self.executables.examples, shardings)
         return ShardedBatch(arrays | self.executables.route(batch))
 
     def _repeat_rows(self, array: Any) -> np.ndarray:

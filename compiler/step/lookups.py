@@ -1,6 +1,7 @@
 """Finds the rows that a loss looks up, without running the model or having a table."""
 
 import contextlib
+import math
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -12,7 +13,13 @@ from jax.extend.core import get_opaque_trace_state
 
 from diamond.compiler.compat import dce_jaxpr, iter_equations
 from diamond.compiler.parallelism.model_axes import UNSHARDED
-from diamond.compiler.parallelism.rows import RowSubset, check_row_numbers
+from diamond.compiler.parallelism.rows import (
+    RowSubset,
+    check_row_numbers,
+    find_rows_axis,
+    route_rows,
+)
+from diamond.compiler.plan import Plan
 from diamond.compiler.step.task import (
     EXAMPLE_INDICES,
     Batch,
@@ -51,6 +58,14 @@ def select_tables(tables: Sequence[str], strategy: Rows) -> list[str]:
     return paths
 
 
+def name_table_dims(task: Task, strategy: Rows) -> Any:
+    """Returns `task.dims`, with those of an embedding for each table by rows."""
+    paths = select_tables(task.tables, strategy)
+    dims, treedef = jax.tree.flatten(task.dims, lambda x: isinstance(x, tuple))
+    pairs = zip(_list_paths(task.abstract_params()), dims, strict=True)
+    return treedef.unflatten(("vocab", "embed") if p in paths else x for p, x in pairs)
+
+
 def find_lookups(task: Task, paths: Sequence[str], batch: Batch) -> list[jax.Array]:
     """Returns, for each table, the flat numbers of the rows that the loss looks up.
 
@@ -58,6 +73,51 @@ def find_lookups(task: Task, paths: Sequence[str], batch: Batch) -> list[jax.Arr
     """
     zeros = make_zeros(task.abstract_params())
     return _record_lookups(_get_loss(task), paths, zeros, zeros, batch)[1]
+
+
+class Router:
+    """Finds the rows of a step's examples on the host, and where each has to go.
+
+    Attributes:
+        span: So many consecutive examples are routed together, since an owner must
+            know what all devices along `rows` look up.
+        check_examples: Raises if an evaluation would read a row that does not exist.
+    """
+
+    def __init__(self, plan: Plan, task: Task) -> None:
+        axis = find_rows_axis(plan.axes)
+        assert axis is not None and isinstance(axis.strategy, Rows)
+        inner = plan.axes[plan.axes.index(axis) + 1 :]
+        grid = axis.size, math.prod(a.size for a in inner if a.splits_batch)
+        shard = plan.batch * plan.repeats // plan.num_batch_shards
+        self.span, self._tables = shard * math.prod(grid), plan.tables
+        self.check_examples = make_task_finder(task, axis.strategy, evaluates=True)
+        paths, size = [table.path for table in plan.tables], shard // plan.accumulate
+
+        def find_ids(batch: Batch) -> list[jax.Array]:
+            # A loss may pair the examples of a microbatch, so each is traced apart.
+            parts = {k: x.reshape(-1, size, *x.shape[1:]) for k, x in batch.items()}
+            ids = jax.vmap(lambda part: find_lookups(task, paths, part))(parts)
+            return [x.reshape(-1, *grid, x.shape[1] * plan.accumulate) for x in ids]
+
+        self._find_ids = jax.jit(find_ids)
+
+    def route(self, batch: dict[str, np.ndarray]) -> np.ndarray:
+        """Returns the `ROUTES` of the devices that get these examples.
+
+        Raises:
+            RowError: If a row does not exist, or a message has no room for it.
+        """
+        with jax.default_device(find_host()):
+            lookups = list(map(np.asarray, self._find_ids(batch)))
+        pairs = list(zip(lookups, self._tables, strict=True))
+        outer, size, inner, _ = lookups[0].shape
+        groups = [
+            np.hstack([x for ids, t in pairs for x in route_rows(ids[i, :, j], t)])
+            for i, j in np.ndindex(outer, inner)
+        ]
+        routes = np.reshape(groups, (outer, inner, size, -1)).swapaxes(1, 2)
+        return routes.reshape(outer * size * inner, -1)
 
 
 def make_row_finder(

@@ -16,8 +16,10 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
+from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.bound_exchanges import ActiveExchanges
 from diamond.compiler.step.context import StepContext, StepFn
@@ -32,7 +34,7 @@ from diamond.compiler.step.member_step import (
 from diamond.compiler.step.model_variables import Variables, get_variables_init
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Metrics, Params, trace_init
-from diamond.compiler.step.xla_partition import XlaPartition
+from diamond.compiler.step.xla_partition import XlaPartition, keep_axes
 
 
 class Lowering:
@@ -113,21 +115,26 @@ def make_partitioned_gradient(
         are not yet averaged, and have one leading dim per replica axis.
     """
     specs = context.specs
-    replica_axes = context.plan.replica_axes
-    reads_stale = any(bound.rule.view is not None for bound, _ in active)
+    replica_axes, apart = context.plan.replica_axes, specs.per_replica
+    if owners := find_rows_axis(context.plan.axes):
+        # Until they are reduced, rows and gradients differ along this axis too.
+        apart = keep_axes(apart, frozenset(context.mesh.axis_names) - {owners.name})
+        apart = jax.tree.map(lambda spec: PartitionSpec(owners.name, *spec), apart)
+        replica_axes = owners.name, *replica_axes
+    reads_apart = owners or any(bound.rule.view is not None for bound, _ in active)
     # Replicas that stay identical share one set of parameters in the state. Under a
     # stale rule each may read a different version, which needs a dim for every axis.
-    leading_axes = replica_axes if reads_stale else context.replica_dims.params
-    param_specs = specs.per_replica if reads_stale else specs.state.params
+    leading_axes = replica_axes if reads_apart else context.replica_dims.params
+    param_specs = apart if reads_apart else specs.state.params
     num_loose = len(context.replica_dims.params)
     model = partition.take_over(context.model)
 
-    def read_params(arrays: StateArrays) -> Params:
+    def read_params(arrays: StateArrays, batch: Batch) -> Params:
         local = context.drop_replica_dims(arrays)
         params = read_stale_params(local, context.model, active)
         if params is None:  # With `max_staleness = 0`, nothing is stale.
             params = local.params
-        return add_dims(params, len(replica_axes))
+        return add_dims(model.rows.fetch(params, batch), len(replica_axes))
 
     def differentiate(params: Params, variables: Variables, batch: Batch) -> Any:
         metrics, gradients, variables = model.value_and_grad(
@@ -137,17 +144,25 @@ def make_partitioned_gradient(
         gradients = add_dims(gradients, len(replica_axes))
         return metrics, gradients, add_dims(variables, num_loose)
 
+    def reduce(gradients: Params, batch: Batch) -> Params:
+        gradients = model.rows.reduce(drop_dims(gradients, len(replica_axes)), batch)
+        return add_dims(gradients, len(replica_axes) - 1)
+
     def compute_gradients(arrays: StateArrays, batch: Batch) -> Any:
-        params = arrays.params
-        if reads_stale:
-            view = context.shard_map(read_params, (specs.state,), specs.per_replica)
-            params = view(arrays)
-        return partition.shard_map(
+        params, examples = arrays.params, specs.for_batch(batch)
+        if reads_apart:
+            view = context.shard_map(read_params, (specs.state, examples), apart)
+            params = view(arrays, batch)
+        metrics, gradients, variables = partition.shard_map(
             differentiate,
             context.mesh,
-            (param_specs, specs.state.variables, specs.for_batch(batch)),
-            (specs.metrics, specs.per_replica, specs.state.variables),
+            (param_specs, specs.state.variables, examples),
+            (specs.metrics, apart, specs.state.variables),
         )(params, arrays.variables, batch)
+        if owners:
+            collect = context.shard_map(reduce, (apart, examples), specs.per_replica)
+            gradients = collect(gradients, batch)
+        return metrics, gradients, variables
 
     return compute_gradients
 

@@ -98,7 +98,9 @@ def compute_gradients(
     """Runs phase 1, returning metrics, gradients and the updated model variables."""
     stale = read_stale_params(state, model, active)
     params = state.params if stale is None else model.to_stored(stale)
-    return model.value_and_grad(params, state.variables, batch)
+    params = model.rows.fetch(params, batch)
+    result = model.value_and_grad(params, state.variables, batch)
+    return result._replace(gradients=model.rows.reduce(result.gradients, batch))
 
 
 def read_stale_params(
@@ -158,7 +160,8 @@ def update_and_exchange(
     """Runs phases 3 to 5 on the exchanged gradients and returns the new state."""
     owned = model.to_owned(state.params)
     old_leaves, treedef = jax.tree.flatten(owned)
-    leaves, opt_state = _run_optimizer(gradients, owned, state, task, active)
+    gradients = model.rows.average(gradients)
+    leaves, opt_state = _run_optimizer(gradients, owned, state, task, model, active)
 
     exchanges = [bound for bound, _ in active]
     # Phase 4. A step that only corrects drift sends nothing and keeps its anchor.
@@ -217,6 +220,7 @@ def _run_optimizer(
     owned: Params,
     state: StateArrays,
     task: Task,
+    model: ShardedModel,
     active: ActiveExchanges,
 ) -> tuple[Leaves, optax.OptState]:
     """Runs phase 3, returning the new parameter leaves and optimizer state."""
@@ -236,8 +240,10 @@ def _run_optimizer(
         gradients = jax.tree.unflatten(treedef, gradients)
 
     params = _select_optimized(owned, gradient_exchanges)
-    updates, opt_state = task.optimizer.update(gradients, state.optimizer, params)
-    leaves = jax.tree.leaves(optax.apply_updates(params, updates))
+    params, opt_state = model.rows.optimize(
+        task.optimizer, gradients, state.optimizer, params
+    )
+    leaves = jax.tree.leaves(params)
     for bound in gradient_exchanges:
         if bound.mixer.fix_optimizer_state is not None:
             opt_state = bound.mixer.fix_optimizer_state(state.optimizer, opt_state)

@@ -17,7 +17,7 @@ import copy
 import functools
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import jax
@@ -32,7 +32,7 @@ from diamond.compiler.parallelism.pipeline import (
     count_microbatches,
     pipeline_value_and_grad,
 )
-from diamond.compiler.parallelism.rows import ROUTES, make_row_group, split_routes
+from diamond.compiler.parallelism.rows import ROUTES, RowGroup
 from diamond.compiler.parallelism.zero import make_zero_group
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
 from diamond.compiler.parallelism.zero_gather import ZeroGather, are_blocks_alike
@@ -90,8 +90,8 @@ class ShardedModel:
         remat: Name of the rematerialization policy.
         precision: Compute precision. With "bf16", ZeRO-3 gathers rounded parameters.
         seed: Seeds ZeRO's stochastic codecs.
-        tables: The parameters that consist of the rows that this device updates.
-        rows: The devices that share those tables, or None.
+        tables: The parameters that consist of the rows that this device has fetched.
+        rows: Fetches those rows, and reduces and applies their gradients.
         groups: Device groups for tensor, sequence, expert and feature parallelism.
         zero: The ZeRO group, or None.
         compressed: Compressed replacement for ZeRO's reduce-scatter, or None.
@@ -119,15 +119,17 @@ class ShardedModel:
         groups = self.groups = find_model_axes(axes)
         zero_axis = find_strategy_axis(axes, vocabulary.Zero)
         self.zero = make_zero_group(zero_axis, self.tensors) if zero_axis else None
+        if self.zero:
+            self.zero = replace(self.zero, unreduced=tuple(t.leaf for t in self.tables))
         self.compressed = make_compressed_reduce_scatter(axes, self.tensors, self.seed)
-        self.rows = make_row_group(axes, self.tables)
+        self.rows = RowGroup(axes, self.tables)
         # Devices in these groups see different examples or tokens, and their gradients
         # are summed. A compressed reduce-scatter already computes a mean.
         summing_groups = (
             None if self.compressed else self.zero,
             groups.sequence,
             groups.expert,
-            self.rows.group if self.rows else None,
+            self.rows.group,
         )
         self.loss_scale = 1 / math.prod(group.size for group in summing_groups if group)
         self.pipeline = _make_pipeline(axes, groups, task, self.loss_scale)
@@ -215,15 +217,12 @@ class ShardedModel:
     def _differentiate_by_rows(
         self, params: Params, variables: Variables, batch: Batch
     ) -> GradientResult:
-        """Fetches rows once for all microbatches, and returns their gradients."""
-        rows, loss, examples = self.rows, self.loss, dict(batch)
-        assert rows is not None
+        """Lets all microbatches look up the rows that the step has fetched."""
+        loss, model = self.loss, copy.copy(self)
         assert loss is not None
-        routes = split_routes(examples.pop(ROUTES)[0], self.tables, rows.group.size)
-        model = copy.copy(self)
-        model.loss = lambda params, *rest: loss(rows.label(params, routes), *rest)
-        result = model._value_and_grad(rows.fetch(params, routes), variables, examples)
-        return result._replace(gradients=rows.reduce(result.gradients, routes))
+        model.loss = lambda params, *rest: loss(self.rows.label(params, batch), *rest)
+        examples = {name: x for name, x in batch.items() if name != ROUTES}
+        return model._value_and_grad(params, variables, examples)
 
     def _sum_gradients(
         self, params: Params, variables: Variables, batch: Batch
@@ -252,7 +251,7 @@ class ShardedModel:
             if self.compressed:
                 return result
             # Replicated parameters bypassed the gather, and thus its transpose.
-            gradients = zero.sum_unsharded(result.gradients, zero.are_sharded)
+            gradients = zero.sum_replicated(result.gradients)
             return result._replace(gradients=gradients)
         # A pipeline stage uses its parameters at every tick, so ZeRO-3 gathers once.
         params = self._to_full(params)

@@ -186,7 +186,7 @@ class OptimizerTraits(NamedTuple):
     rebuild: Callable[..., optax.GradientTransformation] | None = None
     mask_trained: Callable[[Params], Any] | None = None
     learning_rate: optax.Schedule | None = None
-    describe: Callable[[], str] = str
+    describe: Callable[..., str] = str
 
 
 class Task(NamedTuple):

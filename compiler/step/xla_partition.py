@@ -43,7 +43,7 @@ class XlaPartition(NamedTuple):
         manual = frozenset(mesh.axis_names) - automatic
 
         def constrain(tree: Any, specs: Any) -> Any:
-            return jax.lax.with_sharding_constraint(tree, _keep_axes(specs, automatic))
+            return jax.lax.with_sharding_constraint(tree, keep_axes(specs, automatic))
 
         @jax.named_scope(SCOPE + name_strategy_scope(self.axes[-1]))
         def constrained_body(*arguments: Any) -> Any:
@@ -59,8 +59,8 @@ class XlaPartition(NamedTuple):
         return jax.shard_map(
             constrained_body,
             mesh=mesh,
-            in_specs=_keep_axes(in_specs, manual),
-            out_specs=_keep_axes(out_specs, manual),
+            in_specs=keep_axes(in_specs, manual),
+            out_specs=keep_axes(out_specs, manual),
             axis_names=manual,
             check_vma=False,
         )
@@ -96,7 +96,7 @@ class _PartitionedModel(ShardedModel):
         return super()._scaled_loss(params, variables, batch, loop)
 
 
-def _keep_axes(specs: Any, names: frozenset[str]) -> Any:
+def keep_axes(specs: Any, names: frozenset[str]) -> Any:
     """Removes all other mesh axes from a tree of specs."""
 
     def keep(entry: Any) -> tuple[str, ...]:

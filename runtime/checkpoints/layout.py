@@ -65,7 +65,8 @@ def drop_layout(fields: Mapping[str, str]) -> dict[str, str]:
                 break
         elif strategy.startswith("rows"):
             # Adam is lazy for the tables that go by rows, so it matters which do.
-            if fields.get("train.optimizer", "").startswith("adam"):
+            exact = fields.get("train.optimizer", "").startswith(("sgd(", "adagrad("))
+            if not exact or "train.groups" in fields:
                 excluded = re.findall(r"exclude = .*\]", strategy)
                 remaining["parallelism"] = f"rows({''.join(excluded)})"
         elif strategy.partition("(")[0] not in RESHARDABLE_STRATEGIES:

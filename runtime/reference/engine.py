@@ -85,7 +85,7 @@ class ReferenceEngine:
         self.task = gathered_loss.gather_over_members(task)
         # Check the original task, because `self.task` may have placeholder variables.
         self._has_variables = task.variables is not None
-        sharding = make_replica_sharding(scheme, task.dims)
+        sharding = make_replica_sharding(scheme, task.dims, task.tables)
         self.axes = make_replica_axes(scheme, sharding, task.site_examples)
         if task.gathers_batch and any(axis.num_stragglers for axis in self.axes):
             raise ValueError(
@@ -95,7 +95,7 @@ class ReferenceEngine:
         self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
         self.axis_sizes = tuple(axis.size for axis in self.axes)
         self.num_members = math.prod(self.axis_sizes)
-        self._restore_rows = make_row_restorer(scheme, task)
+        self._restore_rows = make_row_restorer(scheme, task, self.axes)
         self._check_rows = make_row_finder(scheme, task, evaluates=True)
         axis = next((a for a in self.axes if a.has_separate_models), None)
         self.ensemble_axis = (

@@ -65,6 +65,12 @@ def average_over(
     inputs = [split_leaves(vector, layout) for vector in values]
     # Write to copies, because several devices read the same replicated leaf.
     outputs = [split_leaves(vector.copy(), layout) for vector in values]
+    for leaf in map(layout.paths.index, axis.sent_by_rows):
+        means = average_floats(axis, state.step, [leaves[leaf] for leaves in inputs])
+        for leaves, mean in zip(outputs, means, strict=True):
+            leaves[leaf] = mean
+    if not paths:
+        return list(map(join_leaves, outputs)), state
     # Indexed [member][device]. This undoes `_pack_states`.
     codec_states = [
         [packed] if len(shards) == 1 else list(packed)
@@ -166,7 +172,9 @@ def _list_shards(
 ) -> tuple[tuple[str, ...], list[LeafSlices]]:
     """Returns a fragment's leaf paths, and its independently exchanged shards."""
     indices = assign_fragments(params, agreement.num_fragments)[fragment_index]
-    layout = get_layout(params).select(indices)
+    layout = get_layout(params)
+    indices = tuple(i for i in indices if layout.paths[i] not in axis.sent_by_rows)
+    layout = layout.select(indices)
     centralization, sharding = agreement.centralization, axis.sharding
     if isinstance(centralization, AllReduce) and centralization.reduce == "adasum":
         # Adasum's dot products span one full layer, however the layer is sharded.

@@ -10,19 +10,29 @@ exchange. Each parallelism strategy splits at most one dim evenly, in this order
     tensor    the first divisible dim named in `TENSOR_DIMS`
     features  the "features" dim, which matches the columns of the data
     zero      the largest divisible dim after the splits above (the first, if tied)
+    rows      the first dim of its tables, which no other strategy splits
 
 A leaf without a suitable dim is replicated, and all its devices exchange it
 identically.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from typing import TypeVar
 
 import numpy as np
 
-from diamond.dsl.vocabulary import Expert, Features, Pipeline, Scheme, Tensor, Zero
+from diamond.dsl.vocabulary import (
+    Expert,
+    Features,
+    Pipeline,
+    Rows,
+    Scheme,
+    Tensor,
+    Zero,
+)
 from diamond.runtime.reference.vectors import Layout, Leaves, Tree, walk_leaves
 
 Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
@@ -43,6 +53,8 @@ class ReplicaSharding:
         tensor_size: Size of the tensor-parallel axis.
         feature_size: Size of the feature-parallel axis.
         dims: Logical dim names by leaf path, e.g. `{"out/w": ("mlp", "embed")}`.
+        rows_size: Size of the axis of `rows`.
+        by_rows: The paths of the tables that it deals out.
     """
 
     num_stages: int = 1
@@ -51,6 +63,8 @@ class ReplicaSharding:
     tensor_size: int = 1
     feature_size: int = 1
     dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    rows_size: int = 1
+    by_rows: tuple[str, ...] = ()
 
     @property
     def grid(self) -> tuple[int, ...]:
@@ -61,6 +75,7 @@ class ReplicaSharding:
             self.zero_size,
             self.tensor_size,
             self.feature_size,
+            self.rows_size,
         )
 
     def slices_by_device(self, layout: Layout) -> list[DeviceSlices]:
@@ -96,7 +111,10 @@ class ReplicaSharding:
         self, path: str, shape: tuple[int, ...], ranks: tuple[int, ...]
     ) -> Slices:
         """Returns the shard of a leaf on the device at grid position `ranks`."""
-        stage, expert_rank, zero_rank, tensor_rank, feature_rank = ranks
+        stage, expert_rank, zero_rank, tensor_rank, feature_rank, owner = ranks
+        if path in self.by_rows:
+            length = shape[0] // self.rows_size
+            return slice(owner * length, (owner + 1) * length), slice(0, shape[1])
         names = self.dims.get(path, ())
         starts, sizes = [0] * len(shape), list(shape)
 
@@ -142,14 +160,18 @@ def count_devices(scheme: Scheme, *classes: type) -> int:
     return math.prod(find_strategy_axes(scheme, *classes).values())
 
 
-def make_replica_sharding(scheme: Scheme, dims: Tree | None) -> ReplicaSharding:
+def make_replica_sharding(
+    scheme: Scheme, dims: Tree | None, tables: Sequence[str] = ()
+) -> ReplicaSharding:
     """Returns the sharding implied by a scheme's parallelism strategies.
 
     Args:
         scheme: The user's declaration of the mesh and its strategies.
         dims: The parameter tree with a tuple of logical dim names at each leaf, or None
             if the model does not name its dims.
+        tables: The paths of the model's embedding tables.
     """
+    dense = getattr(find_strategy(scheme, Rows), "exclude", ("*",))
     return ReplicaSharding(
         num_stages=count_devices(scheme, Pipeline),
         expert_size=count_devices(scheme, Expert),
@@ -157,6 +179,8 @@ def make_replica_sharding(scheme: Scheme, dims: Tree | None) -> ReplicaSharding:
         tensor_size=count_devices(scheme, Tensor),
         feature_size=count_devices(scheme, Features),
         dims={path: tuple(names) for path, names in walk_leaves(dims or {})},
+        rows_size=count_devices(scheme, Rows),
+        by_rows=tuple(t for t in tables if not any(fnmatchcase(t, p) for p in dense)),
     )
 
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from diamond.dsl.legality import check_legality, raise_errors
+from diamond.dsl.legality.parallelism.rows import find_row_exchanges
 from diamond.dsl.vocabulary import (
     AllReduce,
     Coded,
@@ -159,6 +160,7 @@ class ReplicaAxis:
         examples_per_rank: Training-set sizes. Empty unless data is partitioned.
         num_stragglers: Number of stragglers tolerated by `coded`, otherwise 0.
         has_quorum: Whether an exchange may proceed without late members.
+        sent_by_rows: The tables whose gradients are averaged without a codec.
     """
 
     index: int
@@ -173,6 +175,7 @@ class ReplicaAxis:
     examples_per_rank: tuple[int, ...]
     num_stragglers: int
     has_quorum: bool
+    sent_by_rows: tuple[str, ...] = ()
 
     def agreement_at(self, step: int) -> Agreement:
         """Returns the agreement that is active at `step`."""
@@ -259,7 +262,7 @@ def make_replica_axes(
     # The remaining mesh axes shard a single replica, which `sharding` describes.
     mesh_axes = [axis for axis in scheme.mesh if axis.name in agreements]
     sizes = tuple(axis.size for axis in mesh_axes)
-    axes = []
+    axes, row_exchanges = [], find_row_exchanges(scheme) or {}
     for index, axis in enumerate(mesh_axes):
         redundancy = redundancies.get(axis.name)
         num_stragglers = redundancy.stragglers if isinstance(redundancy, Coded) else 0
@@ -276,6 +279,7 @@ def make_replica_axes(
             has_quorum=isinstance(redundancy, Quorum),
             examples_per_rank=examples_per_rank if index == 0 else (),
             num_stragglers=num_stragglers,
+            sent_by_rows=sharding.by_rows if axis.name in row_exchanges else (),
         )
         axes.append(replica_axis)
     return tuple(axes)

@@ -1,6 +1,7 @@
 """Makes the optimizer of a task, from the scheme's or from one given in Python."""
 
 import functools
+from typing import Any
 
 import jax
 import optax
@@ -10,14 +11,17 @@ from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
     vmap_over_blocks,
 )
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
+from diamond.compiler.step.lookups import name_table_dims
 from diamond.compiler.step.task import Numbers, OptimizerTraits, Task, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
+from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.roles import (
     find_adaptive_period,
     find_rate_schedule,
     has_population,
+    iter_strategies,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Call, Group, Train
@@ -55,9 +59,11 @@ def make_optimizer(
     # A user's optimizer is written for separate blocks, not for stacked ones.
     is_by_blocks = num_stacked and (is_opaque or train.adapt) and not joins_shards
 
-    def join(layout: ParamLayout | None, numbers: Numbers | None) -> Optimizer:
+    def join(
+        layout: ParamLayout | None, numbers: Numbers | None, dims: Any
+    ) -> Optimizer:
         def build_call(call: Call, numbers: Numbers | None = None) -> Optimizer:
-            built = build_optimizer_for(call, train.steps, model.dims, layout, numbers)
+            built = build_optimizer_for(call, train.steps, dims, layout, numbers)
             if built is None:
                 raise ValueError(f"`{call.name}` must return an optax transformation")
             return built
@@ -66,13 +72,13 @@ def make_optimizer(
         return groups.partition(rest, build_call)
 
     def build(
-        layout: ParamLayout | None = None, numbers: Numbers | None = None
+        layout: ParamLayout | None = None, numbers: Any = None, dims: Any = model.dims
     ) -> Optimizer:
-        joined = join(layout, numbers)
+        joined = join(layout, numbers, dims)
         joined = vmap_over_blocks(joined, num_stacked) if is_by_blocks else joined
         return groups.apply_rates(joined, layout) if has_groups else joined
 
-    def describe() -> str:
+    def describe(dims: Any = model.dims) -> str:
         def has_muon(group: Group) -> bool:
             return (
                 not group.frozen and (group.optimizer or train.optimizer).name == "muon"
@@ -81,7 +87,7 @@ def make_optimizer(
         own = jax.tree.map(
             lambda x, m: x if m else (), params, groups.map(has_muon, params)
         )
-        muon = describe_muon(model.dims, own) if joins_shards else ""
+        muon = describe_muon(dims, own) if joins_shards else ""
         return f"{groups.describe()}\n\n{muon}".strip()
 
     optimizer = build()
@@ -91,7 +97,7 @@ def make_optimizer(
         check_user_optimizer(optimizer, params)
     mask_trained = functools.partial(groups.map, lambda group: not group.frozen)
     return optimizer, OptimizerTraits(
-        opaque=join(None, None) if is_opaque else None,
+        opaque=join(None, None, model.dims) if is_opaque else None,
         for_shards=build if joins_shards or (num_stacked and train.groups) else None,
         rebuild=build if override is None else None,
         mask_trained=mask_trained if has_groups else None,
@@ -103,6 +109,13 @@ def expose_optimizer(task: Task, scheme: Scheme) -> Task:
     """Lets an adaptive period read the rate, and a population set the numbers."""
     rate = find_adaptive_period(scheme) and find_rate_schedule(scheme)
     traits = task.optimizer_traits
+    for _, rows in iter_strategies(scheme, Rows):
+        if traits.for_shards and traits.rebuild:  # Muon leaves a `vocab` to Adam.
+            dims = name_table_dims(task, rows)
+            build = functools.partial(traits.rebuild, dims=dims)
+            describe = functools.partial(traits.describe, dims)
+            traits = traits._replace(for_shards=build, rebuild=build, describe=describe)
+            task = task._replace(optimizer=build(), optimizer_traits=traits)
     if rate and traits.rebuild:
         schedule = build_schedule(rate, scheme.train.steps)
         task = task._replace(optimizer_traits=traits._replace(learning_rate=schedule))

@@ -1,6 +1,7 @@
 """Legality rules for row-sparse tables, and for `clicks`, the model that has one."""
 
 from collections.abc import Iterator
+from itertools import product
 
 from diamond.dsl.legality.finding import (
     Finding,
@@ -8,21 +9,59 @@ from diamond.dsl.legality.finding import (
     label_size,
     suggest_multiple,
 )
+from diamond.dsl.vocabulary.centralization import AllReduce
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.models import Clicks
-from diamond.dsl.vocabulary.parallelism import Rows
+from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
+from diamond.dsl.vocabulary.parallelism import Rows, SeparateModels, Tensor, Zero
+from diamond.dsl.vocabulary.phases import list_phases
+from diamond.dsl.vocabulary.redundancy import Coded
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
+from diamond.dsl.vocabulary.traits import GRADIENT_ONLY_CODECS, exchanges_gradients
 
-ROW_OPTIMIZERS = ("sgd", "adagrad", "adam")
+# The optimizers that can skip rows, each unless it has the argument.
+_SPARSE = {"sgd": "momentum", "adagrad": "", "adam": "", "muon": "adam_weight_decay"}
+OPTIMIZER_ADVICE = (
+    "use `adagrad`, `sgd` without momentum, or `adam`, which becomes lazy Adam; for "
+    'the tables alone, `groups = [group(paths = ["*embedding"], optimizer = '
+    "adagrad(lr = 0.05))]` in `train`"
+)
+
+
+def find_row_exchanges(scheme: Scheme) -> dict[str, AllReduce] | None:
+    """Returns the means of gradients for which the rows of a step suffice, by axis.
+
+    None if any replicas need the gradient of a whole table, or move all its rows.
+    """
+    means = {}
+    for block in scheme.replicas:
+        clauses = block.centralization, block.consistency, block.compression
+        ways, rules, codecs = ([p.value for p in list_phases(x)] for x in clauses)
+        if (
+            isinstance(block.centralization, AllReduce)
+            and block.centralization.reduce == "mean"
+            and isinstance(block.consistency, Synchronous)
+            and not isinstance(block.redundancy, Coded)
+            and not any(isinstance(codec, GRADIENT_ONLY_CODECS) for codec in codecs)
+        ):
+            means[block.axis] = block.centralization
+        elif any(
+            exchanges_gradients(way, rule) or getattr(rule, "correction", None)
+            for way, rule in product(ways, rules)
+        ):
+            return None
+    return means
 
 
 def check_rows(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects every setting that would read, send or write a whole table."""
-    for axis, _ in iter_strategies(scheme, Rows):
+    """Rejects the settings that tables by rows do not work with."""
+    for axis, rows in iter_strategies(scheme, Rows):
         here: SchemePath = ("parallelism", axis.name)
-        for path, subject, reason, advice in _iter_conflicts(scheme, axis.name):
+        for path, subject, reason, advice in _iter_conflicts(scheme, axis.name, rows):
             yield Finding(
                 "D127",
                 f"{subject} cannot be combined with `rows over {axis.name}`: {reason}",
@@ -43,38 +82,43 @@ def check_rows(scheme: Scheme) -> Iterator[Finding]:
 
 
 def _iter_conflicts(
-    scheme: Scheme, axis: str
+    scheme: Scheme, axis: str, rows: Rows
 ) -> Iterator[tuple[SchemePath, str, str, str]]:
     """Yields the path and the name of each setting, the reason and the way out."""
     train, optimizer = scheme.train, scheme.train.optimizer
-    merge = f"give all devices to `{axis}`, which splits the batch too"
+    whole: dict[SchemePath, str] = {}  # What needs the tables on the devices.
     for block in scheme.replicas:
-        reason = "replicas would exchange whole tables"
-        yield ("replicas", block.axis), f"`replicas over {block.axis}`", reason, merge
+        whole["replicas", block.axis] = f"`replicas over {block.axis}`"
     for other in scheme.parallelism:
-        if not isinstance(other.strategy, Rows):
-            name = f"`{term_name(other.strategy)} over {other.axis}`"
-            reason = "the rows of a step are routed along a single axis"
-            yield ("parallelism", other.axis), name, reason, merge
-    has_momentum = optimizer.name == "sgd" and dict(optimizer.arguments).get("momentum")
-    if optimizer.name not in ROW_OPTIMIZERS or has_momentum:
+        path, strategy = ("parallelism", other.axis), other.strategy
+        name = f"`{term_name(strategy)} over {other.axis}`"
+        if isinstance(strategy, Zero) and strategy.compression != NoCompression():
+            yield path, name, "its codec needs whole gradients", "remove `compression`"
+        elif isinstance(strategy, Zero | Tensor | SeparateModels):
+            whole[path] = name
+        elif not isinstance(strategy, Rows):
+            reason = "rows are routed only for whole examples and all layers"
+            yield path, name, reason, f"use `zero`, or give its devices to `{axis}`"
+    for name in ("average", "pretrained"):
+        if getattr(train, name) is not None:
+            whole["train", name] = f"`{name}`"
+    for place, name in whole.items() if rows.store == "host" else ():
+        yield place, name, "`store = host` keeps tables off devices", "remove `store`"
+    argument = _SPARSE.get(optimizer.name)
+    moves_all = argument is None or dict(optimizer.arguments).get(argument)
+    # Otherwise only the built model and optimizer tell; see `check_row_updates`.
+    is_known = not (train.groups or train.adapt or is_own_optimizer(optimizer.name))
+    if moves_all and is_known and find_row_exchanges(scheme) is not None:
         yield (
             ("train", "optimizer"),
-            "`momentum`" if has_momentum else f"`{optimizer.name}`",
+            f"`{argument or optimizer.name}`",
             "a step updates only the rows of its batch, which would make it another "
             "optimizer",
-            "use `adagrad`, `sgd` without momentum, or `adam`, which becomes lazy Adam",
+            OPTIMIZER_ADVICE,
         )
-    if train.average is not None:
-        reason = "it would rewrite every row in every step"
-        yield ("train", "average"), "`average`", reason, "remove it"
-    if train.pretrained is not None:
-        reason = "tables are not loaded by rows"
-        advice = "pass a module that has the weights as `model`, from Python"
-        yield ("train", "pretrained"), "`pretrained`", reason, advice
     if scheme.policy is not None:
-        reason = "every process reads all examples, and serves rows to the others"
-        yield ("policy",), "`policy`", reason, "use replicas over the sites"
+        reason = "the rows that a step sends tell what single examples look up"
+        yield ("policy",), "`policy`", reason, "keep the tables dense"
 
 
 def check_clicks(scheme: Scheme) -> Iterator[Finding]:

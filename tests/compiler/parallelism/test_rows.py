@@ -308,7 +308,7 @@ def test_other_uses_of_a_table_are_refused(loss, message) -> None:
         (make_scheme(exclude=("item",)), {}, '"item" .* matches no table'),
         (make_scheme(exclude=("*",)), {}, "all are excluded"),
         (make_scheme(), {"model": lambda r: nnx.Linear(3, 2, rngs=r)}, "has no `nnx.E"),
-        (make_scheme(), {"optimizer": optax.sgd(0.1)}, "an optimizer from Python"),
+        (make_scheme(), {"optimizer": optax.sgd(0.1, 0.9)}, "the other rows of"),
     ],
 )
 def test_unsuitable_parts_are_refused(scheme, parts, message) -> None:

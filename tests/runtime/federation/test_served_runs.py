@@ -37,6 +37,10 @@ LORA = {
     "data": "text { batch = 6 }",
     "train": "adapt = lora(rank = 2)",
 }
+ROWS = {
+    "model": "clicks { rows = 512; dim = 2; width = 4; layers = 1 }",
+    "chips": "parallelism { rows over chip }",
+}
 INNER = "replicas over chip { consistency = local(every = 2) }"
 STRICT = Policy(every=4, compression=(Int8(),), columns=("age", "dose", "ward", "sick"))
 
@@ -113,6 +117,8 @@ def test_the_commands_serve_and_join_train_the_simulated_model(consortium):
         ("compression = topk(density = 0.2)", {}),
         (f"{STREAMING}; compression = tile_topk(density = 0.2)", {}),
         ("consistency = pipelined", {}),
+        pytest.param("consistency = local(every = 4)", ROWS, id="rows-local"),
+        pytest.param("centralization = allreduce(weights = examples)", ROWS, id="rows"),
         (DILOCO, {"train": "offload = optimizer; evaluate = 8; checkpoint = 8"}),
         (DILOCO, {"chips": "parallelism { zero over chip }"}),
         ("consistency = local(every = 5, correction = scaffold)", {}),
