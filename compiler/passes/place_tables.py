@@ -80,20 +80,18 @@ def check_row_updates(plan: Plan, task: Task) -> None:
     optimizer = task.optimizer
     shapes = rows.shorten_tables(task.abstract_params(), tables, 1)
 
-    def is_adam(node: Any) -> bool:
-        return isinstance(node, optax.ScaleByAdamState)
-
     def find_changes(step: jax.Array) -> dict[str, Any]:
         zeros = make_zeros(shapes)
         state = optimizer.init(zeros)
         arrays = rows.find_row_arrays(list(tables.values()), zeros, state)
         params, used = rows.map_leaves(lambda x, _: x + 1, (zeros, state), arrays)
-        # With moments of zero, Adam is at rest.
+        # With moments of zero, Adam is at rest. Integers count the steps.
+        adam = optax.ScaleByAdamState
         state = jax.tree.map(
-            lambda x, y: x if is_adam(x) else y, state, used, is_leaf=is_adam
-        )
-        state = jax.tree.map(
-            lambda x: x + step if jnp.result_type(x) == step.dtype else x, state
+            lambda x, y: x if isinstance(x, adam) else y + step * (y.dtype == "int32"),
+            state,
+            jax.tree.map(jnp.asarray, used),
+            is_leaf=lambda x: isinstance(x, adam),
         )
         updates, new = optimizer.update(zeros, state, params)
         before, after = map(jax.tree.leaves, ((zeros, state), (updates, new)))

@@ -25,10 +25,8 @@ def make_layout_key(scheme: Scheme) -> Hashable:
         for block in scheme.replicas
         if isinstance(block.centralization, ParameterServer)
     )
-    rows = tuple(
-        repr(find_row_exchanges(scheme)) for _ in iter_strategies(scheme, Rows)
-    )
-    return make_mesh_axes(scheme), servers, rows
+    rows = [find_row_exchanges(scheme) for _ in iter_strategies(scheme, Rows)]
+    return make_mesh_axes(scheme), servers, repr(rows)
 
 
 def make_message_key(scheme: Scheme) -> Hashable:

@@ -19,7 +19,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from diamond.compiler.parallelism.rows import (
     ROUTES,
     find_row_arrays,
-    find_rows_axis,
     map_leaves,
     put_rows,
     shorten_tables,
@@ -51,10 +50,9 @@ class RowExecutables(Executables):
         self, plan: Plan, task: Task, mesh: Mesh, batch_shapes: BatchShapes
     ) -> None:
         super().__init__(plan, task, mesh, batch_shapes)
-        axis = find_rows_axis(plan.axes)
-        assert axis is not None
-        self._tables, self._size = plan.tables, axis.size
-        self._by_rows = NamedSharding(mesh, PartitionSpec(axis.name))
+        group = self._context.model.rows.group
+        self._tables, self._size = plan.tables, group.size
+        self._by_rows = NamedSharding(mesh, PartitionSpec(group.axis))
         self._table_at = find_row_arrays(plan.tables, *self._single_mesh_arrays[:2])
         # Whether the state is just one model and its optimizer's.
         self._is_plain = len(plan.axes) == 1 and self.average is None
@@ -71,9 +69,8 @@ class RowExecutables(Executables):
         plan, lowering = context.plan, Lowering(context)
         state, size = lowering.abstract_state(), context.model.rows.group.size
         if all(b.exchange.subject == "gradients" for b, _ in context.select_due(due)):
-            state = shorten_tables(
-                state, find_row_arrays(plan.tables, *state[:2]), size
-            )
+            arrays = find_row_arrays(plan.tables, *state[:2])
+            state = shorten_tables(state, arrays, size)
         return AbstractStep(lowering.make_step(due), state, batch)
 
     def _select(self, arrays: StateArrays) -> Arrays:

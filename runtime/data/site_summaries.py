@@ -58,6 +58,7 @@ class SiteSummary(TypedDict):
     template: NotRequired[Any]
     preprocessing: NotRequired[str]
     columns: NotRequired[dict[str, Any]]
+    hashed: NotRequired[int]  # the number of categorical columns of `clicks`
 
 
 def list_local_sites(rank: int, num_processes: int, num_sites: int) -> range:
@@ -118,6 +119,8 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
         layouts = check_type(dict, value["shapes"]).values()
         if not layouts or not all(_is_batch(dtype, shape) for dtype, shape in layouts):
             raise ValueError("a batch has no arrays of numbers, or too large ones")
+        if check_count(value.get("hashed", 0)) > MAX_EXAMPLE_VALUES:
+            raise ValueError("too many categorical columns")
         for key in _FILE_KEYS:
             for name, digest in check_type(dict, value.get(key, {})).items():
                 check_type(str, digest)

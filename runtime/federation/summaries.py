@@ -12,7 +12,7 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from diamond.dsl.vocabulary import Scheme, Table
+from diamond.dsl.vocabulary import Clicks, Scheme, Table
 from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import Batch, Dataset, site_summaries
@@ -34,6 +34,7 @@ from diamond.runtime.data.user_datasets import (
     restore_tree,
 )
 from diamond.runtime.sums.columns import COLUMNS, describe_columns, read_columns
+from diamond.runtime.tasks.built_in import count_categories
 
 
 def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
@@ -52,6 +53,8 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
     text = json.dumps(preprocessing, sort_keys=True)
     summary["preprocessing"] = hashlib.sha256(text.encode()).hexdigest()
     summary["template"] = template
+    if isinstance(scheme.model, Clicks):
+        summary["hashed"] = count_categories(data.fingerprint.preprocessing)
     if learns_by_sums(scheme.model):  # The coordinator builds the model from these.
         columns = describe_columns(scheme, data)._replace(num_rows=0)
         # Arrays only number their classes, and a site may lack the highest.
@@ -64,7 +67,7 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
 
 def check_summary(summary: Any, scheme: Scheme) -> None:
     """Raises `ValueError` unless a JSON value has the form of a summary."""
-    keys = ["template", "preprocessing"]
+    keys = ["template", "preprocessing"] + ["hashed"] * isinstance(scheme.model, Clicks)
     num_sites = 1 if has_private_files(scheme) else scheme.mesh[0].size
     try:
         if isinstance(summary, dict) and COLUMNS in summary:
@@ -125,7 +128,7 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
             for name, shape in shapes.items()
         }
 
-    columns = {COLUMNS: first["columns"]} if "columns" in first else {}
+    columns = {key: x for key, x in first.items() if key in (COLUMNS, "hashed")}
     fingerprint = Fingerprint({}, preprocessing=columns)
     template = _restore_template(first["template"])
     if template is not None and len(counts) == 1:

@@ -68,9 +68,7 @@ def make_row_restorer(
     return restore
 
 
-def _merge_rows(
-    parts: list[Any], names: set[str], path: Any, old: Any, new: Any
-) -> Any:
+def _merge_rows(parts: Any, names: set[str], path: Any, old: Any, new: Any) -> Any:
     # The last keys of dicts name a parameter, also within the state of an optimizer.
     keys = [str(k.key) for k in path if isinstance(k, jax.tree_util.DictKey)]
     endings = ("/".join(keys[i:]) for i in range(len(keys)))

@@ -24,15 +24,8 @@ from typing import TypeVar
 
 import numpy as np
 
-from diamond.dsl.vocabulary import (
-    Expert,
-    Features,
-    Pipeline,
-    Rows,
-    Scheme,
-    Tensor,
-    Zero,
-)
+from diamond.dsl.vocabulary import Expert, Features, Pipeline, Rows, Tensor, Zero
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.reference.vectors import Layout, Leaves, Tree, walk_leaves
 
 Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.

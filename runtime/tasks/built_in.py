@@ -80,8 +80,9 @@ def find_experts(scheme: Scheme) -> Expert | None:
 
 def count_categories(preprocessing: Mapping[str, Any]) -> int:
     """Returns the number of categorical columns, given a dataset's preprocessing."""
+    told = int(preprocessing.get("hashed", 0))  # A coordinator has only the number.
     # A `ColumnLayout`, or the list that it is saved as.
-    return len(preprocessing["layout"][2]) if "layout" in preprocessing else 0
+    return len(preprocessing["layout"][2]) if "layout" in preprocessing else told
 
 
 def make_built_in_task(

@@ -23,13 +23,11 @@ from tests.compiler.parallelism.test_rows import (
     build,
     train,
 )
+from tests.helpers import islands, studies
+from tests.helpers.islands import fp64 as fp64
 from tests.helpers.plans import parse_plan
 
-
-@pytest.fixture(autouse=True)
-def _fp64():
-    with jax.enable_x64(True):
-        yield
+pytestmark = pytest.mark.usefixtures("fp64")
 
 
 def write(*roles, train="", optimizer="adam(lr = 0.1)", rest=""):
@@ -183,3 +181,56 @@ def test_an_optimizer_from_python_follows_the_reference(roles, items) -> None:
 def test_an_optimizer_that_changes_other_rows_is_refused(items) -> None:
     with pytest.raises(ValueError, match="the other rows of `items/embedding`"):
         build(write("rows"), optimizer=_by_layer(items))
+
+
+@pytest.mark.slow
+def test_a_population_copies_whole_tables() -> None:
+    vary = "vary { train.optimizer.lr = 0.01 .. 0.1 }"
+    scheme = write("population(every = 2)", "rows", rest=vary)
+    with pytest.warns(UserWarning, match="population"):
+        program = build(scheme)
+    state, expected = (
+        engine.copy_member(train(engine), 0, [1])
+        for engine in (program, ReferenceEngine(scheme, program.task))
+    )
+    assert_close(jax.tree.map(lambda x: x[1], state.params), expected.params[1])
+    program.certify()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clauses", ["", DILOCO, "centralization = parameter_server"])
+def test_actors_follow_the_reference(clauses, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for site in range(2):
+        studies.write_table(tmp_path / f"site{site}.csv", site)
+    text = islands.write_scheme(
+        clauses or "centralization = allreduce(weights = examples)",
+        model="clicks { rows = 512; dim = 2; width = 4; layers = 1 }",
+        data=studies.TABLE,
+        train=f"optimizer = {'adam' if clauses else 'muon'}(lr = 0.01)",
+        mesh="mesh { site = 2; chip = 2 }\nparallelism { rows over chip }",
+    )
+    (tmp_path / "run").mkdir()
+    islands.simulate(text, tmp_path / "run").assert_replayed()
+
+
+class Deep(nnx.Module):
+    def __init__(self, rngs):
+        linear = functools.partial(nnx.Linear, 4, param_dtype=float, rngs=rngs)
+        self.embed = nnx.Embed(400, 4, param_dtype=float, rngs=rngs)
+        self.blocks = nnx.List([linear(4) for _ in range(16)])
+        self.head = linear(3)
+
+    def __call__(self, x):
+        x = self.embed(x)
+        for block in self.blocks:
+            x = block(x)
+        return self.head(x).mean(1)
+
+
+@pytest.mark.slow
+def test_blocks_behind_a_table_follow_the_reference() -> None:
+    scheme = write(
+        "rows", "zero(stage = 3)", train="remat = block", optimizer="sgd(lr = 0.01)"
+    )
+    assert_follows_the_reference(scheme, model=Deep)
