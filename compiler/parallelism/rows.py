@@ -27,6 +27,7 @@ and recommendation systems", arXiv 1906.00091, 2019, which deals out whole table
 import dataclasses
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple, NoReturn
 
@@ -215,8 +216,8 @@ def find_row_arrays(
     tables: Sequence[TableSpec], params: Any, optimizer: Any
 ) -> dict[int, TableSpec]:
     """Maps the leaves of `(params, optimizer)` that are updated by rows to tables."""
-    treedef = jax.tree.structure(params)
-    labels = jax.tree.unflatten(treedef, range(treedef.num_leaves))
+    leaves, treedef = jax.tree.flatten(params)
+    labels = jax.tree.unflatten(treedef, range(len(leaves)))
     leaves = jax.tree.leaves((labels, label_param_arrays(optimizer, labels, -1)))
     by_leaf = {table.leaf: table for table in tables if table.updated}
     return {i: by_leaf[leaf] for i, leaf in enumerate(leaves) if leaf in by_leaf}
@@ -351,8 +352,8 @@ class RowGroup:
         params, state = map_leaves(take_rows, (params, state), ids)
         updates, state = optimizer.update(gradients, state, params)
         new = optax.apply_updates(params, updates), state
-        targets = {i: (old[i], x) for i, x in ids.items()}
-        return map_leaves(lambda rows, target: put_rows(*target, rows), new, targets)
+        targets = {i: partial(put_rows, old[i], x) for i, x in ids.items()}
+        return map_leaves(lambda rows, put: put(rows), new, targets)
 
 
 def _add_numbers(ids: jax.Array, rows: jax.Array) -> jax.Array:

@@ -329,7 +329,7 @@ class Executables:
         """A step's batch argument: the `examples`, and the result of `route`."""
         routes = make_routes_shape(self._context.plan, self._mesh.shape)
         routes = add_shardings(routes, self._context.specs.batch, self._mesh)
-        return self.examples | routes
+        return {**self.examples, **routes}
 
     @cached_property
     def examples(self) -> dict[str, jax.ShapeDtypeStruct]:
