@@ -358,7 +358,8 @@ class Program:
         name = self.scheme.accelerator
         machine = look_up_machine(name, plan.precision) if name else None
         times = describe_times(self.scheme, plan, self.task, shapes, machine, is_on_cpu)
-        return "\n\n".join([text, *times])
+        updates = self.task.optimizer_traits.describe()
+        return "\n\n".join(filter(None, [text, *times, updates]))
 
     def certify(self) -> Certificate:
         """Compiles every distinct step and checks its collectives against the plan.
