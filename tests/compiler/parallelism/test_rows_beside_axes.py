@@ -95,7 +95,7 @@ MESHES = {
 }
 
 
-@pytest.mark.fast_cases("synchronous")
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", MESHES)
 def test_rows_beside_an_axis_follow_the_reference(mesh) -> None:
     assert_follows_the_reference(write(*MESHES[mesh]), loss=_squares)
