@@ -22,14 +22,8 @@ from diamond.dsl.load import load_text
 from diamond.runtime import targets
 from diamond.runtime.tasks.user_parts import UserParts
 
-LAYERS, WIDTH, HIDDEN, KV_WIDTH, HEAD_DIM, VOCABULARY = (
-    32,
-    4096,
-    14336,
-    1024,
-    128,
-    128256,
-)
+LAYERS, WIDTH, HIDDEN, VOCABULARY = 32, 4096, 14336, 128256
+KV_WIDTH, HEAD_DIM = 1024, 128
 SCHEME = """
 model transformer {{
   layers = 32; width = 4096; heads = 32; kv_heads = 8; expansion = 3.5
@@ -49,10 +43,30 @@ def rotate(x: jax.Array, angles: jax.Array) -> jax.Array:
     return jnp.concatenate([a * cos - b * sin, b * cos + a * sin], -1).astype(x.dtype)
 
 
+def attend_in_chunks(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
+    """Causal attention that holds the scores of only 256 queries at a time."""
+    positions = jnp.arange(q.shape[1])
+
+    @jax.checkpoint
+    def attend(rows: jax.Array) -> jax.Array:
+        queries = jax.lax.dynamic_slice_in_dim(q, rows[0], len(rows), axis=1)
+        mask = rows[:, None] >= positions
+        return jax.nn.dot_product_attention(queries, k, v, mask=mask[None, None])
+
+    return jax.lax.map(attend, positions.reshape(-1, 256)).swapaxes(0, 1)
+
+
+ATTENTION = {
+    "whole": functools.partial(jax.nn.dot_product_attention, is_causal=True),
+    "chunks": attend_in_chunks,
+}
+
+
 class Block(nnx.Module):
     """Grouped-query attention and SwiGLU."""
 
-    def __init__(self, rngs: nnx.Rngs) -> None:
+    def __init__(self, attention: str, rngs: nnx.Rngs) -> None:
+        self.attend = ATTENTION[attention]
         linear = functools.partial(nnx.Linear, use_bias=False, rngs=rngs)
         self.attention_norm = nnx.RMSNorm(WIDTH, rngs=rngs)
         self.q, self.out = linear(WIDTH, WIDTH), linear(WIDTH, WIDTH)
@@ -65,8 +79,7 @@ class Block(nnx.Module):
         """Maps `[examples, tokens, width]` to the same shape."""
         h, heads = self.attention_norm(x), (*x.shape[:2], -1, HEAD_DIM)
         q, k, v = (layer(h).reshape(heads) for layer in (self.q, self.k, self.v))
-        q, k = rotate(q, angles), rotate(k, angles)
-        h = jax.nn.dot_product_attention(q, k, v, is_causal=True)
+        h = self.attend(rotate(q, angles), rotate(k, angles), v)
         x += self.out(h.reshape(x.shape))
         h = self.mlp_norm(x)
         return x + self.down(jax.nn.silu(self.gate(h)) * self.up(h))
@@ -75,9 +88,9 @@ class Block(nnx.Module):
 class Llama(nnx.Module):
     """Uses nothing of Diamond."""
 
-    def __init__(self, rngs: nnx.Rngs) -> None:
-        self.embed = nnx.Embed(VOCABULARY, WIDTH, rngs=rngs)
-        self.blocks = nnx.List([Block(rngs) for _ in range(LAYERS)])
+    def __init__(self, attention: str, rngs: nnx.Rngs) -> None:
+        self.embed = nnx.Embed(VOCABULARY, WIDTH, dtype=jnp.bfloat16, rngs=rngs)
+        self.blocks = nnx.List([Block(attention, rngs) for _ in range(LAYERS)])
         self.norm = nnx.RMSNorm(WIDTH, rngs=rngs)
         self.head = nnx.Linear(WIDTH, VOCABULARY, use_bias=False, rngs=rngs)
 
@@ -91,12 +104,13 @@ class Llama(nnx.Module):
         return self.head(self.norm(x))
 
 
-def measure(tokens: int, is_own: bool) -> tuple[float, float]:
+def measure(tokens: int, attention: str | None) -> tuple[float, float]:
     """Returns a device's GiB, and the processor seconds from model to certificate."""
     scheme, _ = load_text(SCHEME.format(tokens=tokens))
     data = diamond.open_data(scheme, Path())
     shapes, start = data.example_shapes(), time.process_time()
-    task = UserParts(Llama if is_own else None).make_task(scheme, data, shapes, None)
+    model = functools.partial(Llama, attention) if attention else None
+    task = UserParts(model).make_task(scheme, data, shapes, None)
     program = targets.compile_for_target(scheme, task, shapes)
     program.certify()
     return targets.count_compiled_bytes(program) / 2**30, time.process_time() - start
@@ -109,12 +123,13 @@ def main() -> None:
         "--tokens", type=int, nargs="+", default=[1024, 2048, 4096, 8192]
     )
     parser.add_argument("--pairs", type=int, default=3, help="runs of each model")
+    parser.add_argument("--attention", choices=ATTENTION, default="whole")
     options = parser.parse_args()
     os.environ.pop("JAX_COMPILATION_CACHE_DIR", None)  # Every run compiles.
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         for tokens in options.tokens:
-            turns = [True, False] * options.pairs
-            runs = [pool.apply(measure, (tokens, is_own)) for is_own in turns]
+            turns = [options.attention, None] * options.pairs
+            runs = [pool.apply(measure, (tokens, turn)) for turn in turns]
             for unit, values in zip(("GiB", "s"), zip(*runs, strict=True), strict=True):
                 own, built_in = map(statistics.median, (values[::2], values[1::2]))
                 figures = f"{own:.1f} / {built_in:.1f} {unit} = {own / built_in:.2f}"
