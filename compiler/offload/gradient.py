@@ -152,11 +152,11 @@ def differentiate_by_blocks(
     for index, block in enumerate(blocks):
         inputs.append(run_block(own[index], block, inputs[-1], batch))
     last = select_read(lambda p: forward(head, p, inputs[-1], batch), others)
-    last |= {name: x for name, x in others.items() if name not in first}  # Unused.
+    unused = {name: x for name, x in others.items() if name not in first | last}
     (metrics, late), dy = backward(head, last, inputs[-1], None, batch)
     if task.logs_means:
         metrics = divide_logged_means(metrics, model.axes)
-    late = reduce(late)
+    late = reduce(late) | make_zeros(unused)
     # A tied embedding's gradient waits on the device for its second part.
     shared = {name: late.pop(name) for name in first if name in late}
     turns = [((metrics, dy, shared), name_layers(late))]

@@ -86,6 +86,7 @@ class ZeroGather:
             full = placeholders and {name: placeholders[name] for name in layers}
             return self._gather(group, layers, full)
 
+        is_trained = [tensor.needs_gradient for tensor in self.tensors]
         trained = {t.path.partition("/")[0] for t in self.tensors if t.needs_gradient}
         late = {name: others.pop(name) for name in self.late if name in trained}
 
@@ -93,6 +94,12 @@ class ZeroGather:
             # Transposed, the barrier sends the head's gradient before the blocks'
             # backward pass, through which XLA would otherwise keep it whole.
             x, layers = jax.lax.optimization_barrier((x, late))
+            # The barrier gives frozen parameters derivatives too, which would be sent.
+            layers = jax.tree.map(
+                lambda a, i: a if is_trained[i] else jax.lax.stop_gradient(a),
+                layers,
+                {name: indices[name] for name in layers},
+            )
             return x, self._round(gather_layers(layers))
 
         feed = BlockFeed((own.stacks, stacks), load, finish)

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from diamond.dsl import vocabulary
+from diamond.dsl.vocabulary.parallelism import DataParallel
 
 # Logical name of the leading dim of parameters that are stacked across layers.
 LAYERS = "layers"
@@ -56,9 +57,7 @@ class MeshAxis:
     @property
     def splits_batch(self) -> bool:
         """Whether the members along the axis get different examples."""
-        # ZeRO, experts and rows shard the model but still split the batch.
-        data_parallel = vocabulary.Zero | vocabulary.Expert | vocabulary.Rows
-        return isinstance(self.strategy, data_parallel | vocabulary.Ensemble | None)
+        return isinstance(self.strategy, DataParallel | None)
 
     @property
     def splits_tokens(self) -> bool:

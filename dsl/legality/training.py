@@ -24,7 +24,9 @@ from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
 from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
-from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Rows, Zero
+from diamond.dsl.vocabulary.parallelism import (
+    DataParallel,
+)
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import COMPRESSION, term_name
@@ -141,15 +143,11 @@ def check_batch_size(scheme: Scheme) -> Iterator[Finding]:
 
 
 def list_batch_axes(scheme: Scheme) -> list[Axis]:
-    """Returns the mesh axes whose devices receive different examples.
-
-    These hold replicas, ensembles, ZeRO, experts or rows. Under the other
-    strategies, devices cooperate on the same examples.
-    """
+    """Returns the mesh axes whose devices receive different examples."""
     model_axes = {
         parallel.axis
         for parallel in scheme.parallelism
-        if not isinstance(parallel.strategy, Zero | Expert | Ensemble | Rows)
+        if not isinstance(parallel.strategy, DataParallel)
     }
     return [axis for axis in scheme.mesh if axis.name not in model_axes]
 

@@ -207,3 +207,7 @@ UNSHARDED_DIMS = ("embed", "expert", "none", "_")
 # Stands for `expert` in a Flax annotation until an `expert` axis asks for it. Muon and
 # `tile_topk` read the real name, and must not change for models that carry it anyway.
 ANNOTATED_EXPERT = "experts"
+
+
+# The devices of these get different examples. Those of the others share theirs.
+DataParallel = Zero | Expert | Rows | Ensemble

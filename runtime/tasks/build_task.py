@@ -142,7 +142,7 @@ def _build_with_scheme_loss(
     check_metrics(train)
     example_losses = make_example_losses(train.loss)
     model = with_precision(model, train.precision)
-    casts = make_precision_casts(train.precision, is_user_loss=False)
+    casts = make_precision_casts(train.precision)
     are_logits = isinstance(train.loss, CrossEntropy)
     # `report_means` derives the perplexity, whereas other metrics need all outputs.
     may_factor = are_logits and all(isinstance(m, Perplexity) for m in train.metrics)

@@ -150,11 +150,8 @@ def make_built_in_task(
         is_fixed = optimizer is None and not any(row.function for row in OPTIMIZERS)
         build = _build_cached if is_fixed else _build_model_task
         return build(spec, train, block_order, optimizer)
-    splits = [
-        *iter_active_strategies(scheme, Pipeline),
-        *iter_active_strategies(scheme, Sequence),
-        *iter_strategies(scheme, Expert),
-    ]
+    splits: list[Any] = [*iter_active_strategies(scheme, Pipeline, Sequence)]
+    splits += iter_strategies(scheme, Expert)
     for split in splits:
         read = check_loss_of_outputs(
             _build_shard(spec, UNSHARDED), loss, shapes, *split

@@ -87,8 +87,10 @@ def make_objective(
         inputs: The arrays of a batch that `train.loss` passes to the model.
         num_outputs: Output width of the unsharded model, if `tensor` may shard it.
     """
-    casts = make_precision_casts(train.precision, is_user_loss=loss is not None)
+    casts = make_precision_casts(train.precision)
     if loss is not None:
+        if train.precision == "bf16":  # Its inputs and targets cannot be told apart.
+            casts = casts._replace(batch=round_to_bf16)
         return Objective(lambda axes: loss, casts)
 
     def make_loss(axes: ModelAxes) -> LossFn:

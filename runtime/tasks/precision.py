@@ -44,22 +44,14 @@ class PrecisionCasts(NamedTuple):
     loss: Callable[[jax.Array], jax.Array]
 
 
-def make_precision_casts(precision: str, is_user_loss: bool) -> PrecisionCasts:
-    """Returns the casts that a precision requires.
-
-    Args:
-        precision: One of `"fp32"`, `"bf16"` and `"fp64"`.
-        is_user_loss: Whether the loss is user-defined rather than built in.
-    """
+def make_precision_casts(precision: str) -> PrecisionCasts:
+    """Returns the casts that a precision requires. A batch is never rounded."""
 
     def identity(value: Any) -> Any:
         return value
 
     if precision == "bf16":
-        # A built-in loss rounds the inputs itself and keeps the targets exact. For a
-        # user-defined loss, inputs and targets cannot be told apart.
-        cast_batch = round_to_bf16 if is_user_loss else identity
-        return PrecisionCasts(round_to_bf16, cast_batch, widen_to_fp32)
+        return PrecisionCasts(round_to_bf16, identity, widen_to_fp32)
     widen = widen_to_fp64 if precision == "fp64" else identity
     return PrecisionCasts(widen, widen, identity)
 

@@ -18,7 +18,6 @@ from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS
 from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.roles import (
-    find_adaptive_period,
     find_rate_schedule,
     has_population,
     iter_strategies,
@@ -107,7 +106,7 @@ def make_optimizer(
 
 def expose_optimizer(task: Task, scheme: Scheme) -> Task:
     """Lets an adaptive period read the rate, and a population set the numbers."""
-    rate = find_adaptive_period(scheme) and find_rate_schedule(scheme)
+    rate = find_rate_schedule(scheme)
     traits = task.optimizer_traits
     for _, rows in iter_strategies(scheme, Rows):
         if traits.for_shards and traits.rebuild:  # Muon leaves a `vocab` to Adam.

@@ -5,10 +5,12 @@ from collections.abc import Iterable
 import jax
 
 from diamond.compiler.program.model_flops import count_model_flops
-from diamond.dsl.vocabulary import Population, Text, Transformer
+from diamond.dsl.vocabulary import Population
 from diamond.dsl.vocabulary.hardware import find_peak_flops
+from diamond.dsl.vocabulary.losses import has_numeric_targets
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.runtime.console.progress import ExampleWork
+from diamond.runtime.tasks.targets import are_tokens
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.session import Session
 
@@ -36,14 +38,12 @@ def measure_example(session: Session, devices: Iterable[jax.Device]) -> ExampleW
 
 
 def _count_tokens(session: Session) -> int | None:
-    scheme, inputs = session.scheme, session.data.example_shapes().get("x")
-    is_built_in = "model" not in session.user_parts
-    has_tokens = isinstance(scheme.data, Text) or (
-        is_built_in and isinstance(scheme.model, Transformer)
-    )
-    if not has_tokens or inputs is None:
+    shapes = session.data.example_shapes()
+    if not {"x", "y"} <= shapes.keys() or has_numeric_targets(
+        session.scheme.train.loss
+    ):
         return None
-    return inputs.shape[1] if inputs.ndim == 2 and inputs.dtype.kind in "iu" else None
+    return shapes["x"].shape[1] if are_tokens(shapes) else None
 
 
 def _find_peak(device: jax.Device, precision: str) -> float | None:
