@@ -93,7 +93,7 @@ WEIGHED = {
     "policy interruptions device price spot vary",
     Train: "optimizer loss steps seed precision clip accumulate remat statistics "
     "average non_finite metrics pretrained adapt evaluate checkpoint keep stop "
-    "tolerance offload",
+    "tolerance offload groups",
     Replicas: "axis centralization consistency compression redundancy",
     Local: "every outer state fragments delay merge progress correction unsent "
     "adaptive",

@@ -183,8 +183,8 @@ def _check_blocks(model: ShardedModel, params: Params, variables: Variables) -> 
     if model.task.gathers_batch:
         raise refuse_offload("the loss calls `diamond.gather_batch`")
     trees = {jax.tree.structure(select_block(variables, i)) for i in params[BLOCKS]}
-    if len(trees) > 1 or not use.are_constants_equal:
-        raise refuse_offload("they share a variable, or hold plain arrays that differ")
+    if len(trees) > 1:
+        raise refuse_offload("they share a variable")
 
 
 def _map_microbatches(function: Any, count: int, *rows: Tree) -> tuple[Tree, Tree]:

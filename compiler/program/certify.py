@@ -38,7 +38,11 @@ from diamond.compiler.program.transfers import (
     iter_planned,
     undo_substitutions,
 )
+from diamond.compiler.step.global_batch import EXAMPLES_SCOPE
+from diamond.compiler.step.model_variables import STATISTICS_SCOPE
 from diamond.dsl.diagnostics.wording import format_count
+
+_OF_ACTIVATIONS = f".{STATISTICS_SCOPE}", f".{EXAMPLES_SCOPE}"
 
 
 class CertificateError(Exception):
@@ -249,6 +253,7 @@ def _allow_shards(
     automatic = plan.partitioned_axes
     num_shards = math.prod(plan.axis_sizes[name] for name in automatic)
     names = {t.name for t in plan.traffic if automatic.isdisjoint(t.axes)}
+    names = {name for name in names if name.endswith(_OF_ACTIVATIONS)}
     actual = count_elements(compiled)
     for key, count in count_elements(planned).items():
         if key.exchange in names and actual[key] < count <= actual[key] * num_shards:

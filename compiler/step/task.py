@@ -158,13 +158,11 @@ class BlockUse(NamedTuple):
         obstacle: Why `configure_loop` cannot replace them, or "" if it can.
         is_deep: Whether there are enough blocks for a loop.
         late: Other layers that are read only after the blocks.
-        are_constants_equal: Whether blocks differ only in parameters and variables.
     """
 
     obstacle: str = "the model has no such list of modules"
     is_deep: bool = False
     late: tuple[str, ...] = ()
-    are_constants_equal: bool = True
 
 
 class OptimizerTraits(NamedTuple):
@@ -177,7 +175,7 @@ class OptimizerTraits(NamedTuple):
             None if it serves as it is, and must then be elementwise.
         rebuild: Builds it for a layout of shards, or None, with other `Numbers`.
         mask_trained: Maps parameters to a tree that is False for the frozen ones.
-        learning_rate: Its schedule, if an adaptive period follows it.
+        learning_rate: Its schedule, if the scheme names one.
         describe: Returns what `explain` says of it.
     """
 

@@ -13,10 +13,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import nnx
-from flax.errors import TraceContextError
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
-from jax.ad_checkpoint import checkpoint_name
 
 from diamond.compiler.parallelism.layers.block_loop import (
     get_loop_settings,
@@ -26,9 +25,7 @@ from diamond.compiler.parallelism.layers.block_loop import (
     stack_blocks,
 )
 from diamond.compiler.parallelism.layers.remat import (
-    BLOCK_INPUT,
     checkpoint_block,
-    make_checkpoint_policy,
 )
 from diamond.runtime.models.sharded_layers import derive_class
 from diamond.runtime.models.variables import Path, nest_by_strings, stringify_path
@@ -58,19 +55,25 @@ def apply_blocks(model: Any, blocks: Any, call: BlockCall, x: Tree, remat: str) 
     return x
 
 
-def _apply_block(block: Any, call: BlockCall, x: Tree, remat: str, *nodes: Any) -> Tree:
-    """Computes `call(block, x, *nodes)`, where `nodes` are such as `nnx.Rngs`."""
-    try:
-        return checkpoint_block(lambda h: call(block, h, *nodes), remat)(x)
-    except TraceContextError:
-        if remat == "none":
-            raise
-    # The block updates a variable, as dropout does. Only `nnx.remat` lets that out, but
-    # it refuses a module that an enclosing `jax.grad` has closed over.
-    return nnx.remat(
-        lambda block, h, *nodes: call(block, checkpoint_name(h, BLOCK_INPUT), *nodes),
-        policy=make_checkpoint_policy(remat),
-    )(block, x, *nodes)
+def _apply_block(node: Any, call: BlockCall, x: Tree, remat: str) -> Tree:
+    """Computes `call(node, x)`. Unlike `nnx.remat`, it works inside a `jax.grad`."""
+    if remat == "none":
+        return call(node, x)
+    graph, params, others = _split_block(node)
+    apply = functools.partial(_call_copy, call, graph, params | others)
+    y, changes = checkpoint_block(apply, remat)(x)
+    nnx.update(node, unflatten_mapping(changes))
+    return y
+
+
+def _call_copy(call: BlockCall, graph: Any, arrays: dict[Path, Any], x: Tree) -> Tree:
+    """Calls a rebuilt block, and also returns the variables that this changes."""
+    block = nnx.merge(graph, unflatten_mapping(arrays))
+    y = call(block, x)
+    changed, _, after = _split_block(block)
+    if changed != graph:
+        raise NoLoopError("a block sets an attribute when it is called")
+    return y, {path: a for path, a in after.items() if a is not arrays[path]}
 
 
 def _split_block(block: Any) -> tuple[Any, dict[Path, Any], dict[Path, Any]]:
@@ -98,14 +101,10 @@ def _loop(
     def apply(loaded: Tree, own: dict[Path, Any], x: Tree) -> Tree:
         by_name, before = flatten_mapping(loaded), shared | own
         before |= {path: by_name[stringify_path(path)] for path in params[0]}
-        block = nnx.merge(graphs[0], unflatten_mapping(before))
-        y = call(block, x)
+        y, changes = _call_copy(call, graphs[0], before, x)
         if _get_types(y) != _get_types(x):
             raise NoLoopError(f"a block maps {_get_types(x)} to {_get_types(y)}")
-        graph, _, after = _split_block(block)
-        if graph != graphs[0]:
-            raise NoLoopError("a block sets an attribute when it is called")
-        return y, {path: a for path, a in after.items() if a is not before[path]}
+        return y, changes
 
     feed = (get_loop_settings().make_feed or make_feed)([*map(nest_by_strings, params)])
     own = stack_blocks([{p: o[p] for p in o if p not in shared} for o in others])
@@ -163,6 +162,7 @@ class _Pending:
     blocks: list[Any]
     x: Tree
     arguments: Tree
+    traced: Any
 
 
 @dataclass(eq=False, repr=False)
@@ -177,38 +177,48 @@ class _Route:
         """Stands in for `block(*args, **kwargs)`, whose first argument is its input."""
         name = None if args else next(iter(kwargs))
         x = args[0] if name is None else kwargs.pop(name)
-        leaves, treedef = jax.tree.flatten((args[1:], kwargs), is_leaf=_is_node)
-        nodes = {i: leaf for i, leaf in enumerate(leaves) if _is_node(leaf)}
+        others: Any = dict(enumerate(args[1:])) | kwargs
 
-        def call(block: Any, x: Tree, nodes: Tree = nodes) -> Tree:
-            merged = [nodes.get(i, leaf) for i, leaf in enumerate(leaves)]
-            args, kwargs = jax.tree.unflatten(treedef, merged)
+        def call(block: Any, x: Tree, nodes: Tree = ()) -> Tree:
+            given = others | dict(nodes)
+            rest = [given.pop(index) for index in range(len(args) - 1)]
             run = functools.partial(block.__class__.__base__.__call__, block)
-            return (
-                run(x, *args, **kwargs) if name is None else run(**{name: x}, **kwargs)
-            )
+            return run(x, *rest, **given) if name is None else run(**{name: x}, **given)
 
         if not self.are_chained:
-            return _apply_block(block, call, x, self.remat, nodes)
-        # By identity, unless they are plain. The leaves are kept, so no id is reused.
-        keys = [a if isinstance(a, int | float | str) else (id(a),) for a in leaves]
-        arguments = treedef, keys, leaves
-        pending = x if isinstance(x, _Pending) else _Pending([], x, arguments)
-        if pending.arguments[:2] != arguments[:2]:
-            raise NoLoopError("they get different arguments beside their input")
-        blocks = [*pending.blocks, block]
+            # The block may update such an argument as `nnx.Rngs`.
+            keys = [key for key, value in others.items() if _is_node(value)]
+            return _apply_block(
+                [block, *map(others.get, keys)],
+                lambda nodes, x: call(nodes[0], x, zip(keys, nodes[1:], strict=True)),
+                x,
+                self.remat,
+            )
+        before = x if isinstance(x, _Pending) else None
+        blocks, x = ([*before.blocks, block], before.x) if before else ([block], x)
+        arguments, traced = jax.tree.leaves((args[1:], kwargs), _is_node), None
+        if get_loop_settings().compares_blocks:
+            # Only a trace of each call shows a closure or a counter that has changed.
+            graph, variables, *constants = nnx.split(block, nnx.Variable, ...)
+            traced = jax.make_jaxpr(
+                lambda own, x: call(nnx.merge(graph, own, *constants, copy=True), x)
+            )(variables, x)
+            traced = [str(traced.jaxpr), *traced.consts]
+            if before and not _are_same(before.arguments, arguments):
+                raise NoLoopError("they get different arguments beside their input")
+            if before and not _are_same(before.traced, traced):
+                index = len(before.blocks)
+                raise NoLoopError(
+                    f"block {index} computes another function than block 0"
+                )
         if len(blocks) < len(self.module.blocks):
-            return _Pending(blocks, pending.x, arguments)
-        return apply_blocks(self.module, blocks, call, pending.x, self.remat)
+            return _Pending(blocks, x, arguments, traced)
+        return apply_blocks(self.module, blocks, call, x, self.remat)
 
 
-def _is_node(value: Any) -> bool:
-    return isinstance(value, nnx.Pytree | nnx.Variable)
-
-
-@functools.cache
-def _intercept_class(cls: type) -> type:
-    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return self._diamond_route.apply(self, args, kwargs)
-
-    return derive_class(cls, (cls,), {"__call__": call})
+def _are_same(ours: list[Any], theirs: list[Any]) -> bool:
+    """Compares traced values by their identity, and all others by their value."""
+    return len(ours) == len(theirs) and all(
+        a is b or (not isinstance(a, jax.core.Tracer) and np.array_equal(a, b))
+        for a, b in zip(ours, theirs, strict=True)
+    )

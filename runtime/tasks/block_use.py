@@ -11,9 +11,8 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from flax import nnx
-from jax.extend.core import get_opaque_trace_state
+from jax.extend.core import get_opaque_trace_state, jaxpr_as_fun
 
 from diamond.compiler.compat import iter_equations
 from diamond.compiler.offload.sections import select_read
@@ -22,6 +21,7 @@ from diamond.compiler.parallelism.layers.block_loop import (
     LoopSettings,
     configure_loop,
     is_looped,
+    make_feed,
 )
 from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
@@ -79,7 +79,13 @@ def route_blocks(
         except Exception:  # The user's code may fail on a `_Pending` in any way.
             reason = "the model does more with them than `x = block(x, ...)` in turn"
     # A fault of the user's code is raised here, and is not blamed on the loop.
-    traced = jax.make_jaxpr(lambda p, batch: loss(unrolled.merge(p), batch))(*arguments)
+    try:
+        traced = _trace(lambda p, batch: loss(unrolled.merge(p), batch), *arguments)
+    except (NoLoopError, jax.errors.UnexpectedTracerError) as error:
+        raise ValueError(
+            "`remat` cannot recompute a block that stores an array in a list or an "
+            "attribute: return it, or keep it in an `nnx.Variable` of the constructor"
+        ) from error
     names = (equation.params.get("name") for equation in iter_equations(traced.jaxpr))
     if train.remat != "none" and BLOCK_INPUT not in names:
         raise ValueError(f"`remat` finds no call of the model's blocks: {_ADVICE}")
@@ -90,6 +96,14 @@ def route_blocks(
             f"takes longer than a loop, because {reason}"
         )
     return unrolled._replace(block_use=BlockUse(reason))
+
+
+def _trace(function: Callable[..., Any], *arguments: Any) -> Any:
+    traced = jax.make_jaxpr(function)(*arguments)
+    # JAX takes an array that has escaped from an inner trace for a constant.
+    if any(isinstance(x, jax.core.Tracer) for x in traced.consts):
+        raise NoLoopError("a block stores an array that the model reads later")
+    return traced
 
 
 def _intercept(model: FunctionalModule, remat: str, chains: bool) -> FunctionalModule:
@@ -109,7 +123,6 @@ def _probe(
     if BLOCKS in tables or BLOCKS not in params:
         raise NoLoopError("they have an `nnx.Embed`, or no parameters")
     are_untouched: list[bool] = []
-    are_equal: list[bool] = []
 
     def run(params: Params, batch: Batch) -> Any:
         level = get_opaque_trace_state(convention="nnx")
@@ -118,7 +131,7 @@ def _probe(
         zeros, results = make_zeros(others), []
         known = set(map(id, jax.tree.leaves((params, zeros))))
 
-        def make_feed(blocks: Sequence[Params]) -> BlockFeed:
+        def feed(blocks: Sequence[Params]) -> BlockFeed:
             # A feed would undo what the loss has done to the model's parameters.
             held = jax.tree.leaves(nnx.state(module, nnx.Param))
             are_untouched.append(
@@ -126,10 +139,12 @@ def _probe(
                 and jax.tree.map(id, blocks) == jax.tree.map(id, stored)
                 and known.issuperset(map(id, held))
             )
+            if not all(are_untouched):  # A `jit` of the user's would keep the zeros.
+                return make_feed(blocks)
             return BlockFeed(
                 jnp.zeros(len(blocks)),
                 lambda *_: make_zeros(blocks[0]),
-                lambda x: (x, zeros if all(are_untouched) else {}),
+                lambda x: (x, zeros),
             )
 
         def gather(x: jax.Array) -> jax.Array:
@@ -142,13 +157,14 @@ def _probe(
             indices = jnp.arange(len(jax.tree.leaves(batch)[0]), dtype=jnp.uint32)
             variables = make_zeros(trace_init(fns.init))
             modules.append(fns.merge(params, variables, indices, ()))
-        with configure_loop(LoopSettings(make_feed=make_feed)), override_gather(gather):
+        settings = LoopSettings(make_feed=feed, compares_blocks=True)
+        with configure_loop(settings), override_gather(gather):
             for module in modules:
                 results.append(loss(module, batch))
-        are_equal.append(_are_constants_equal(modules[0].blocks))
         return results, fns and fns.read(modules[-1], variables)
 
-    read = select_read(run, params, batch)
+    replay = jaxpr_as_fun(_trace(run, params, batch))
+    read = select_read(lambda *args: replay(*jax.tree.leaves(args)), params, batch)
     if not are_untouched:
         raise NoLoopError("the model does not call them")
     if BLOCKS in read or not all(are_untouched):
@@ -157,12 +173,4 @@ def _probe(
             "order or inside a JAX transformation"
         )
     late = tuple(name for name in drop_blocks(params) if name not in {*read, *tables})
-    return BlockUse("", late=late, are_constants_equal=all(are_equal))
-
-
-def _are_constants_equal(blocks: Sequence[Any]) -> bool:
-    """Whether the arrays that blocks hold outside of variables are the same in all."""
-    first, *rest = (
-        jax.tree.leaves(nnx.split(b, nnx.Variable, ...)[-1]) for b in blocks
-    )
-    return all(all(map(np.array_equal, first, leaves)) for leaves in rest)
+    return BlockUse("", late=late)

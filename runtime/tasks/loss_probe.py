@@ -65,7 +65,7 @@ class ModelProbe:
 
     def tree_flatten(self, *_: Any) -> NoReturn:
         """Keeps `nnx.state` and `jax.tree` from finding no parameters in silence."""
-        raise UnsupportedLossError("reads the parameters of the model")
+        raise UnsupportedLossError("reads the parameters, or has an `nnx.jit`")
 
     tree_unflatten = tree_flatten
 

@@ -82,6 +82,7 @@ def build_optimizer_for(
     return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, numbers, **extras)
 
 
+@functools.lru_cache(maxsize=32)
 def build_schedule(call: Call, total_steps: int) -> optax.Schedule:
     """Builds the function `step -> value` that `call` describes.
 

@@ -38,10 +38,8 @@ def measure_example(session: Session, devices: Iterable[jax.Device]) -> ExampleW
 
 
 def _count_tokens(session: Session) -> int | None:
-    shapes = session.data.example_shapes()
-    if not {"x", "y"} <= shapes.keys() or has_numeric_targets(
-        session.scheme.train.loss
-    ):
+    shapes, loss = session.data.example_shapes(), session.scheme.train.loss
+    if not {"x", "y"} <= shapes.keys() or has_numeric_targets(loss):
         return None
     return shapes["x"].shape[1] if are_tokens(shapes) else None
 

@@ -18,3 +18,9 @@ def test_a_model_of_ones_own(tmp_path, monkeypatch) -> None:
 @pytest.mark.slow
 def test_clicks_comes_within_a_hundredth_of_the_best_log_loss(tmp_path) -> None:
     assert 1 < runpy.run_path("examples/clicks.py")["main"](tmp_path) < 1.01
+
+
+@pytest.mark.slow
+def test_a_deep_model_of_ones_own_loops(tmp_path, monkeypatch, recwarn) -> None:
+    assert run_page("own_blocks", tmp_path, monkeypatch)["scheme"].name == "deep"
+    assert not [x for x in recwarn if "one by one" in str(x.message)]

@@ -65,11 +65,13 @@ class LoopSettings(NamedTuple):
             forces the loop.
         replace_blocks: Takes the place of all blocks. It gets the first of them as a
             function, and its input.
+        compares_blocks: Whether to verify that all blocks compute one function.
     """
 
     is_enabled: bool = True
     make_feed: Callable[[Sequence[Tree]], BlockFeed] | None = None
     replace_blocks: Callable[[Any, Tree], Tree] | None = None
+    compares_blocks: bool = False
 
 
 _settings: ContextVar[LoopSettings | None] = ContextVar("block_loop", default=None)

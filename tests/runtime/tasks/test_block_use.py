@@ -1,7 +1,10 @@
 """An own model's blocks get `remat`, the loop and `offload`, and train as written."""
 
+import collections
 import dataclasses
+import warnings
 from functools import partial
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -110,7 +113,6 @@ ENTANGLED = {
     "statistics": ({"model": partial(Deep, norm=nnx.BatchNorm)}, "batch statistics"),
     "gained": ({"model": Gained}, "values of `unused`"),
     "recurrent": ({"model": Recurrent}, "enters them again"),
-    "constants": ({"model": with_constants}, "plain arrays"),
     "decayed": ({"model": Deep, "loss": own.decayed}, "read elsewhere"),
     "halved": ({"model": Deep, "loss": halved}, "read elsewhere"),
     "backwards": ({"model": Backwards}, "out of order"),
@@ -135,7 +137,7 @@ def test_the_blocks_loop(name, monkeypatch):
 def test_shards_loop_only_if_nothing_else_reads_them(name, monkeypatch):
     parts = CASES[name]
     program = own.compile_own(scheme_of(parts, SHARDS, remat="block"), **parts)
-    assert bool(count(program, "scan")) == (name in list(CASES)[:8])
+    assert bool(count(program, "scan")) == (name in list(CASES)[:7])
     assert_trains_as_written(program, parts, monkeypatch)
 
 
@@ -207,13 +209,40 @@ class Reading(Deep):
 
 
 def with_indices(rngs):
-    model = Deep(rngs, block=Scaled)
+    model = Deep(
+        rngs,
+    )
     for index, block in enumerate(model.blocks):
-        block.factor = 1 + index / 4
+        block.index = index
     return model
 
 
+class Asking(Block):
+    def __call__(self, x, ask):
+        return super().__call__(x, gain=ask(x))
+
+
+class Counting(Deep):
+    def run(self, x, mask):
+        context = SimpleNamespace(ask=lambda x: 0.5**context.index)
+        for context.index, block in enumerate(self.blocks):
+            x = block(x, context.ask)
+        return x
+
+
+class Drawing(Deep):
+    def run(self, x, mask):
+        gains = iter(jnp.linspace(0.2, 1, 9))
+        context = SimpleNamespace(ask=lambda x: next(gains))
+        for block in self.blocks:
+            x = block(x, context.ask)
+        return x
+
+
 UNROLLED = {
+    "block 1 computes": partial(Counting, block=Asking),
+    "1 computes": partial(Drawing, block=Asking),
+    "computes": with_constants,
     "does more": Summing,
     "different arguments": Fading,
     "shared variable": partial(Deep, block=Noisy),
@@ -230,6 +259,57 @@ def test_other_blocks_stay_unrolled_and_are_rematerialized(words, monkeypatch):
         program = own.compile_own(scheme_of(parts, remat="block"), **parts)
     written = assert_trains_as_written(program, parts, monkeypatch)
     assert count(program, "tanh") == 2 * count(written, "tanh") == 6
+
+
+class Appending(Block):
+    def __call__(self, x, terms):
+        terms.append(jnp.mean(x**2))
+        return super().__call__(x)
+
+
+class Collecting(Deep):
+    kind = list
+
+    def run(self, x, mask):
+        terms = self.kind()
+        for block in self.blocks:
+            x = block(x, terms)
+        return x + sum(terms)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [list, collections.deque])  # JAX looks into a list.
+def test_what_blocks_append_is_never_lost(kind, monkeypatch):
+    monkeypatch.setattr(Collecting, "kind", kind)
+    parts = {"model": partial(Collecting, block=Appending)}
+    with pytest.warns(UserWarning, match="one by one"):
+        program = own.compile_own(scheme_of(parts), **parts)
+    assert_trains_as_written(program, parts, monkeypatch)
+    for setting, value in (("remat", "block"), ("offload", "parameters")):
+        with pytest.raises(ValueError, match=setting):
+            own.compile_own(scheme_of(parts, **{setting: value}), **parts)
+
+
+class Jitted(Block):
+    __call__ = nnx.jit(Block.__call__)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("least", [3, 99])
+def test_a_block_may_have_its_own_transformation(least, monkeypatch):
+    monkeypatch.setattr(block_loop, "MIN_LOOPED_BLOCKS", least)
+    parts = {"model": partial(Deep, block=Jitted, dropout=0.2)}
+    with warnings.catch_warnings(action="ignore"):
+        program = own.compile_own(scheme_of(parts, remat="block"), **parts)
+    assert_trains_as_written(program, parts, monkeypatch)
+
+
+@pytest.mark.slow
+def test_a_jitted_loss_keeps_nothing_of_the_probe():
+    losses = nnx.jit(own.plain), own.plain
+    tasks = [own.make_own_task(scheme_of({}), loss=loss) for loss in losses]
+    params = tasks[0].init(jax.random.key(0))
+    own.assert_close(*(jax.jit(task.loss)(params, tokens_at(0)) for task in tasks))
 
 
 class Staged(nnx.Module):
