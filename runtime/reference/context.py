@@ -26,6 +26,7 @@ class ExchangeContext:
         dims: Logical dim names by leaf path, where they are known.
         weights: The factor by which each member has multiplied its values, for a
             weighted mean. Empty if the members count equally.
+        frozen: Paths that are not sent, and use no noise. Saved states include them.
     """
 
     axis_name: str
@@ -36,6 +37,11 @@ class ExchangeContext:
     outer_rank: int = 0
     dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     weights: tuple[float, ...] = ()
+    frozen: tuple[str, ...] = ()
+
+    def count_sent(self, index: int) -> int:
+        """Returns how many leaves are sent before one, which seeds its noise."""
+        return sum(path not in self.frozen for path in self.paths[:index])
 
     def derive_seed(self, stream: Stream) -> int:
         """Returns this group's seed for a random stream."""

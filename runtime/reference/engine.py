@@ -55,6 +55,7 @@ from diamond.runtime.reference.vectors import (
     average_parts,
     flatten,
     unflatten,
+    walk_leaves,
 )
 from diamond.runtime.reference.zero_compressed import make_compressed_reduce_scatter
 
@@ -86,13 +87,16 @@ class ReferenceEngine:
         # Check the original task, because `self.task` may have placeholder variables.
         self._has_variables = task.variables is not None
         sharding = make_replica_sharding(scheme, task.dims, task.tables)
-        self.axes = make_replica_axes(scheme, sharding, task.site_examples)
+        mask = task.optimizer_traits.mask_trained
+        leaves = walk_leaves(mask(task.abstract_params()) if mask else {})
+        frozen = tuple(path for path, is_trained in leaves if not is_trained)
+        self.axes = make_replica_axes(scheme, sharding, task.site_examples, frozen)
         if task.gathers_batch and any(axis.num_stragglers for axis in self.axes):
             raise ValueError(
                 "`coded` does not support losses that call `gather_batch`; this is not "
                 "built yet: remove `redundancy`"
             )
-        self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding)
+        self.reduce_scatter = make_compressed_reduce_scatter(scheme, sharding, frozen)
         self.axis_sizes = tuple(axis.size for axis in self.axes)
         self.num_members = math.prod(self.axis_sizes)
         self._restore_rows = make_row_restorer(scheme, task, self.axes)

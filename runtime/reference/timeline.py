@@ -161,6 +161,7 @@ class ReplicaAxis:
         num_stragglers: Number of stragglers tolerated by `coded`, otherwise 0.
         has_quorum: Whether an exchange may proceed without late members.
         sent_by_rows: The tables whose gradients are averaged without a codec.
+        frozen: The paths of the parameters that the scheme does not train.
     """
 
     index: int
@@ -176,6 +177,7 @@ class ReplicaAxis:
     num_stragglers: int
     has_quorum: bool
     sent_by_rows: tuple[str, ...] = ()
+    frozen: tuple[str, ...] = ()
 
     def agreement_at(self, step: int) -> Agreement:
         """Returns the agreement that is active at `step`."""
@@ -214,9 +216,8 @@ class ReplicaAxis:
     ) -> ExchangeContext:
         """Returns the context of one exchange of the given leaves within a group."""
         outer_rank, dims = self.get_outer_rank(group[0]), self.sharding.dims
-        return ExchangeContext(
-            self.name, paths, exchange_index, self.b1, self.seed, outer_rank, dims
-        )
+        fields = paths, exchange_index, self.b1, self.seed, outer_rank, dims
+        return ExchangeContext(self.name, *fields, frozen=self.frozen)
 
     def get_rank(self, member: int) -> int:
         """Returns a member's position along this axis."""
@@ -231,6 +232,7 @@ def make_replica_axes(
     scheme: Scheme,
     sharding: ReplicaSharding = UNSHARDED,
     examples_per_rank: tuple[int, ...] = (),
+    frozen: tuple[str, ...] = (),
 ) -> tuple[ReplicaAxis, ...]:
     """Returns the scheme's replica and ensemble axes, outermost first.
 
@@ -239,6 +241,7 @@ def make_replica_axes(
         sharding: Layout of one replica over its devices.
         examples_per_rank: Training-set size of each rank of the outermost axis, if the
             data is partitioned over that axis.
+        frozen: See `ReplicaAxis`.
 
     Raises:
         ValueError: If the scheme combines clauses illegally.
@@ -280,6 +283,7 @@ def make_replica_axes(
             examples_per_rank=examples_per_rank if index == 0 else (),
             num_stragglers=num_stragglers,
             sent_by_rows=sharding.by_rows if axis.name in row_exchanges else (),
+            frozen=frozen,
         )
         axes.append(replica_axis)
     return tuple(axes)

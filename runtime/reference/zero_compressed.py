@@ -52,6 +52,7 @@ class CompressedReduceScatter:
         seed: The run's `train.seed`.
         batch_axes: Sizes by name, in mesh order, of the axes that split the replica's
             examples. These are `axis_name` and any expert-parallel axis.
+        frozen: See `ExchangeContext`.
     """
 
     axis_name: str
@@ -59,6 +60,7 @@ class CompressedReduceScatter:
     sharding: ReplicaSharding
     seed: int
     batch_axes: dict[str, int]
+    frozen: tuple[str, ...] = ()
 
     def init(self, params: Tree) -> Residuals:
         """Returns zero residuals for a replica with parameters shaped like `params`."""
@@ -101,6 +103,7 @@ class CompressedReduceScatter:
         means = vectors.average_leaves(grads)
         residuals = [list(group) for group in state.zero_residuals[replica_index]]
         for group_index, buckets in enumerate(self._iter_buckets(layout)):
+            num_sent = 0
             for bucket_index, bucket in enumerate(buckets):
                 decoded, new_residuals = BLOCK_CODECS[type(self.codec)].push(
                     self.codec,
@@ -108,8 +111,9 @@ class CompressedReduceScatter:
                     residuals[group_index][bucket_index],
                     self._make_context(layout, bucket, state.step, replica_index),
                     # Every bucket of every device gets a separate noise stream.
-                    rank_offset=bucket_index * self.sharding.zero_size,
+                    rank_offset=num_sent * self.sharding.zero_size,
                 )
+                num_sent += any(layout.paths[k] not in self.frozen for k, _ in bucket)
                 pieces = map(vectors.average_decoded, zip(*decoded, strict=True))
                 shards.put_slices(means, bucket, list(pieces))
                 residuals[group_index][bucket_index] = tuple(new_residuals)
@@ -138,13 +142,12 @@ class CompressedReduceScatter:
     ) -> ExchangeContext:
         """Returns the paths and seeding inputs for one bucket's exchange."""
         paths = tuple(layout.paths[k] for k, _ in bucket)
-        return ExchangeContext(
-            self.axis_name, paths, step, seed=self.seed, outer_rank=replica_index
-        )
+        fields = self.axis_name, paths, step, None, self.seed, replica_index
+        return ExchangeContext(*fields, frozen=self.frozen)
 
 
 def make_compressed_reduce_scatter(
-    scheme: Scheme, sharding: ReplicaSharding
+    scheme: Scheme, sharding: ReplicaSharding, frozen: tuple[str, ...] = ()
 ) -> CompressedReduceScatter | None:
     """Returns the scheme's reduce-scatter, or None if ZeRO compresses nothing.
 
@@ -159,5 +162,5 @@ def make_compressed_reduce_scatter(
     [axis_name] = shards.find_strategy_axes(scheme, Zero)
     batch_axes = shards.find_strategy_axes(scheme, Zero, Expert)
     return CompressedReduceScatter(
-        axis_name, zero.compression, sharding, scheme.train.seed, batch_axes
+        axis_name, zero.compression, sharding, scheme.train.seed, batch_axes, frozen
     )

@@ -30,7 +30,6 @@ from diamond.dsl.vocabulary import (
     Call,
     Cast,
     Ema,
-    Gradiveq,
     Int8,
     Local,
     Lora,
@@ -39,9 +38,6 @@ from diamond.dsl.vocabulary import (
     NoCompression,
     Parallel,
     Population,
-    PowerSgd,
-    Qsgd,
-    RandomK,
     Range,
     Replicas,
     Rows,
@@ -50,7 +46,6 @@ from diamond.dsl.vocabulary import (
     Sequence,
     Synchronous,
     Tensor,
-    Ternary,
     Train,
     Transformer,
     Zero,
@@ -232,17 +227,9 @@ def _draw_legal(rng: random.Random, feature: str) -> Scheme:
         if (
             math.prod(axis.size for axis in scheme.mesh) <= 8
             and feature in list_features(scheme)
-            and not _draws_other_noise(scheme)
             and not any(found.severity == "error" for found in iter_findings(scheme))
         ):
             return scheme
-
-
-def _draws_other_noise(scheme: Scheme) -> bool:
-    """The reference counts frozen tensors too when it seeds a codec by position."""
-    codecs = [x.value for r in scheme.replicas for x in list_phases(r.compression)]
-    seeded = Ternary | RandomK | PowerSgd | Gradiveq | Qsgd
-    return bool(scheme.train.adapt) and any(isinstance(x, seeded) for x in codecs)
 
 
 def list_features(scheme: Scheme) -> set[str]:

@@ -61,6 +61,9 @@ class _Packing(NamedTuple):
 
     spans: dict[int, slice]  # By leaf index. Uncompressed leaves have no entry.
     is_value: Array  # Mask of shape [packed_size] that is False at the padding.
+    # Where each value is sent, since a message lacks frozen leaves, and in what chunks.
+    places: Array
+    chunk_size: int
 
     def pack(self, leaves: Leaves) -> Array:
         """Copies the compressed leaves into a new vector."""
@@ -76,10 +79,24 @@ class _Packing(NamedTuple):
             unpacked[index] = vector[span].reshape(leaves[index].shape)
         return unpacked
 
+    def sample_noise(self, context: ExchangeContext, rank: int, size: int) -> Array:
+        """Samples one sender's rounding noise for a packed vector."""
+        seed = context.derive_seed(Stream.ROUNDING)
+        return noise.sample_uniform(seed, context.index, rank, size)[self.places]
+
+    def sample_server_noise(
+        self, context: ExchangeContext, rank: int, size: int
+    ) -> Array:
+        """Samples for a chunk of the mean, from the streams after the workers'."""
+        seed, count = context.derive_seed(Stream.ROUNDING), self.places.size // size
+        sample = partial(noise.sample_uniform, seed, context.index)
+        chunks = [sample(count + i, self.chunk_size) for i in range(count)]
+        return np.concatenate(chunks)[np.split(self.places, count)[rank]]
+
     def sample_noise_by_leaf(
         self, context: ExchangeContext, rank: int, size: int
     ) -> Array:
-        """Like `_sample_noise`, but with a separate seed for each leaf."""
+        """Like `sample_noise`, but with a separate seed for each leaf."""
         samples = np.zeros(size, np.float32)  # Padding needs no noise.
         for index, span in self.spans.items():
             seed = noise.fold_in(context.derive_seed(Stream.ROUNDING), index)
@@ -108,7 +125,7 @@ class BlockCodec(NamedTuple):
     ) -> Residual:
         """Returns a member's zero residuals for an `all_reduce` of `leaves`."""
         num_chunks = _count_chunks(num_members)
-        packing = self._plan_packing(config, leaves, context.paths, num_chunks)
+        packing = self._plan_packing(config, leaves, context, num_chunks)
         if not getattr(config, "feedback", False) or not packing.spans:
             return Residual(None, None)
         worker = np.zeros_like(packing.pack(leaves))
@@ -138,13 +155,14 @@ class BlockCodec(NamedTuple):
         """
         num_members = len(values)
         num_chunks = _count_chunks(num_members)
-        packing = self._plan_packing(config, values[0], context.paths, num_chunks)
+        packing = self._plan_packing(config, values[0], context, num_chunks)
         exact_mean = vectors.average_leaves(values)  # Used for the uncompressed leaves.
         if not packing.spans:
             return exact_mean, states
 
-        # The servers' noise streams are numbered after those of the workers.
-        samplers = [partial(_sample_noise, context, i) for i in range(2 * num_members)]
+        samplers = [
+            partial(packing.sample_noise, context, i) for i in range(num_members)
+        ]
         decoded, states = self._send(config, values, states, packing, samplers)
         mean = vectors.average_decoded(decoded)
         if num_chunks == 1:
@@ -152,9 +170,12 @@ class BlockCodec(NamedTuple):
 
         chunks = np.split(mean, num_chunks)
         for rank, is_value in enumerate(np.split(packing.is_value, num_chunks)):
-            block_context = BlockContext(samplers[num_members + rank], is_value)
+            sample = partial(packing.sample_server_noise, context, rank)
             chunks[rank], residual = self._quantize(
-                config, chunks[rank], states[rank].server, block_context
+                config,
+                chunks[rank],
+                states[rank].server,
+                BlockContext(sample, is_value),
             )
             states[rank] = states[rank]._replace(server=residual)
         return packing.unpack(np.concatenate(chunks), exact_mean), states
@@ -183,10 +204,10 @@ class BlockCodec(NamedTuple):
         Returns:
             `values` as a receiver decodes them, and each member's new residuals.
         """
-        packing = self._plan_packing(config, values[0], context.paths, num_chunks=1)
+        packing = self._plan_packing(config, values[0], context, num_chunks=1)
         if not packing.spans:
             return values, states
-        sample = packing.sample_noise_by_leaf if seed_by_leaf else _sample_noise
+        sample = packing.sample_noise_by_leaf if seed_by_leaf else packing.sample_noise
         ranks = range(rank_offset, rank_offset + len(values))
         samplers = [partial(sample, context, rank) for rank in ranks]
         decoded, states = self._send(config, values, states, packing, samplers)
@@ -194,20 +215,25 @@ class BlockCodec(NamedTuple):
         return [packing.unpack(vector, leaves) for vector, leaves in pairs], states
 
     def _plan_packing(
-        self, config: Term, leaves: Leaves, paths: Sequence[str], num_chunks: int
+        self, config: Term, leaves: Leaves, context: ExchangeContext, num_chunks: int
     ) -> _Packing:
         """Lays out the compressed leaves in `num_chunks` chunks of whole blocks."""
         block_size = self.block_size(config)
         spans = {}
         offset = 0
-        for index in find_compressed_leaves(config, leaves, paths):
+        for index in find_compressed_leaves(config, leaves, context.paths):
             spans[index] = slice(offset, offset + leaves[index].size)
             # Pad every leaf, so that no two leaves share a block and its scale.
             offset += _round_up(leaves[index].size, block_size)
         is_value = np.zeros(_round_up(offset, num_chunks * block_size), bool)
-        for span in spans.values():
+        places, offset = np.zeros(is_value.size, int), 0
+        for index, span in spans.items():
             is_value[span] = True
-        return _Packing(spans, is_value)
+            if context.paths[index] not in context.frozen:
+                places[span] = offset + np.arange(leaves[index].size)
+                offset += _round_up(leaves[index].size, block_size)
+        size = _round_up(max(offset, 1), num_chunks * block_size)
+        return _Packing(spans, is_value, places, size // num_chunks)
 
     def _send(
         self,
@@ -236,12 +262,6 @@ class BlockCodec(NamedTuple):
         corrected = vector + residual
         decoded = self.round_trip(config, corrected, context)
         return decoded, corrected - decoded
-
-
-def _sample_noise(context: ExchangeContext, rank: int, size: int) -> Array:
-    """Samples one sender's rounding noise for a packed vector."""
-    seed = context.derive_seed(Stream.ROUNDING)
-    return noise.sample_uniform(seed, context.index, rank, size)
 
 
 def _count_chunks(num_members: int) -> int:

@@ -77,7 +77,9 @@ class LeafCodec(NamedTuple):
         """Returns the initial state of a member that sends `leaves`."""
         compressed_indices = find_compressed_leaves(config, leaves, context.paths)
         return tuple(
-            self.init_leaf(config, leaf, LeafContext(context, index))
+            self.init_leaf(
+                config, leaf, LeafContext(context, context.count_sent(index))
+            )
             if index in compressed_indices
             else self.init_dense(config, leaf)
             for index, leaf in enumerate(leaves)
@@ -108,7 +110,10 @@ class LeafCodec(NamedTuple):
             leaf_states = [state[index] for state in states]
             if index in compressed_indices:
                 mean, leaf_states = self.average_leaf(
-                    config, arrays, leaf_states, LeafContext(context, index)
+                    config,
+                    arrays,
+                    leaf_states,
+                    LeafContext(context, context.count_sent(index)),
                 )
             else:
                 mean, leaf_states = self.update_dense(

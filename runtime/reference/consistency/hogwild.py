@@ -40,7 +40,8 @@ def read_parameters(
         params: x(t) for every member of the mesh, each of shape `[num_params]`.
     """
     age = axis.agreement_at(state.step).age_at(state.step)
-    shapes = vectors.get_layout(state.params[0]).shapes
+    layout = vectors.get_layout(state.params[0])
+    count_sent = axis.make_context(axis.groups[0], layout.paths, age).count_sent
     stale_params = []
     for member, history in enumerate(versions.get_histories(axis, state, params)):
         rank, outer_rank = axis.get_rank(member), axis.get_outer_rank(member)
@@ -50,9 +51,9 @@ def read_parameters(
         # Sample leaf by leaf, to get the same bits as the compiled program.
         samples = [
             noise.sample_uniform(
-                noise.fold_in(seed, index), age, rank, math.prod(shape)
+                noise.fold_in(seed, count_sent(index)), age, rank, math.prod(shape)
             )
-            for index, shape in enumerate(shapes)
+            for index, shape in enumerate(layout.shapes)
         ]
         quantiles = np.concatenate(samples).astype(history[0].dtype)
         delays = np.floor(quantiles * len(history)).astype(int)

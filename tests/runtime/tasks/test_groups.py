@@ -183,3 +183,28 @@ def test_a_run_resumes_only_with_its_groups(load, tmp_path):
 def test_refusals(load, text, group, message):
     with pytest.raises((ValueError, diamond.SchemeError), match=message):
         diamond.compile(load(text, f"groups = [group(paths = {group})]"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "clauses",
+    [
+        "compression = ternary",
+        "compression = randomk(density = 0.5)",
+        "compression = powersgd(rank = 1)",
+        "compression = qsgd(bucket = 6)",
+        "compression = qsgd(bucket = 6); consistency = local(every = 2, fragments = 2)",
+        "compression = int8(feedback = false); centralization = gossip",
+        "centralization = gossip(topology = chain, push_sum = true)",
+        "consistency = hogwild",
+    ],
+)
+def test_the_reference_neither_sends_nor_counts_what_is_frozen(load, clauses):
+    mesh = f"mesh {{ a = 4 }}\nreplicas over a {{ {clauses} }}"
+    follow_reference(load(MLP + mesh, f"precision = fp64; {FROZEN}"))
+
+
+@pytest.mark.slow
+def test_the_reference_counts_no_frozen_bucket_of_zero(load):
+    mesh = over("zero(stage = 2, compression = qsgd(bucket = 8))")
+    follow_reference(load(MLP + mesh, f"precision = fp64; {FROZEN}"))
