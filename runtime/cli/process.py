@@ -9,7 +9,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -175,7 +175,8 @@ hosts = click.option(
     "--hosts",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Processes to start, as launch does, each with an equal part of every mesh.",
+    help="Processes to start, as launch does, each with an equal part of every mesh. "
+    "The tasks of a scheduler work together only if you pass --coordinator instead.",
 )
 
 
@@ -183,10 +184,13 @@ def join_hosts(values: dict[str, Any], run_id: str, out: Path, size: int) -> Pee
     """Joins the peers, or runs the command on `--hosts` (`size` devices) and exits."""
     context, count = click.get_current_context(), values.pop("hosts")
     process = ProcessOptions(**values)
+    joins = {process.coordinator, process.num_processes, process.process_id} != {None}
+    if not joins:  # The tasks of a scheduler may be separate searches.
+        process = replace(process, num_processes=1)
     if count is None or process.supervisor_pid is not None:
         heartbeat = context.with_resource(process.report_to_supervisor())
         return process.join(run_id, heartbeat)
-    if process.coordinator or process.num_processes or process.process_id is not None:
+    if joins:
         raise SetupError("--hosts starts its own processes: omit it to join others")
     from diamond.runtime.supervisor import LaunchConfig, supervise
 

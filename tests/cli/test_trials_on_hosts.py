@@ -155,3 +155,11 @@ def test_the_limits_of_a_policy_hold_for_all_trials_together(alone, call):
     code, _, err = call("sweep", "a.diamond", limit.replace("bytes", "daily"))
     assert code == 3 and "a day" in err
     assert [trial["step"] for trial in alone("sweep")[0]["trials"]] == [16] * 3
+
+
+def test_the_tasks_of_a_scheduler_stay_apart_unless_asked(alone, monkeypatch):
+    monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "4")
+    monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "3")
+    Path("a.diamond").write_text(f"{TEXT}{RATES}hardware {{ device = a100 }}")
+    assert alone("sweep", "--trials=1")[0]["best"]
+    assert alone("compare", "--to=loss=9", "--seeds=1")["schemes"]
