@@ -38,6 +38,7 @@ from diamond.compiler.step.lower import make_partitioned_gradient
 from diamond.compiler.step.member_step import apply_gradients, compute_gradients
 from diamond.compiler.step.state import StateArrays, add_dims, drop_dims
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, Params, Task
+from diamond.compiler.step.weighted_loss import WEIGHT
 
 # Called like a `SplitJaxpr`, with `args = (arrays, batch)`.
 GradientFn = Callable[[Tree, int, CommunicateFn | None], Tree]
@@ -70,7 +71,10 @@ class StepHalves:
         self._gradient_specs: Tree = PartitionSpec(*mesh.axis_names)
         if self.context.partition is not None:
             outermost = plan.axes[0].name
-            if any(outermost in traffic.axes for traffic in plan.traffic):
+            shared = {t.name for t in plan.traffic if outermost in t.axes}
+            if task.weighted_loss is None:  # Members report no auxiliary `Mean`.
+                shared.discard(f"{outermost}.{WEIGHT}")
+            if shared:
                 raise ValueError(
                     "XLA partitions this model, so its loss cannot share weights, "
                     f"statistics or outputs between the processes of `{outermost}`; "

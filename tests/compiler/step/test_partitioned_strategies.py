@@ -205,11 +205,28 @@ def make_dropping(rngs: nnx.Rngs) -> nnx.Module:
     return nnx.Sequential(nnx.Linear(6, 3, rngs=rngs), nnx.Dropout(0.5, rngs=rngs))
 
 
+def logs_a_mean(model: Any, batch: Any) -> Any:
+    return squares(model, batch), {"x": diamond.Mean(batch["x"].sum(), batch["x"].size)}
+
+
+def make_plain(rngs: nnx.Rngs) -> nnx.Module:
+    sizes = (tiny_batch(0)[name].shape[-1] for name in "xy")
+    return nnx.Linear(*sizes, rngs=rngs)
+
+
 @pytest.mark.slow
-def test_islands_draw_the_masks_of_the_mesh() -> None:
-    scheme = make_scheme("local+zero1+sequence", precision="fp32")
+@pytest.mark.parametrize(
+    ("layout", "model", "loss"),
+    [
+        ("local+zero1+sequence", make_dropping, squares),
+        ("copies+sequence", make_plain, logs_a_mean),
+    ],
+    ids=["dropout", "a logged mean"],
+)
+def test_islands_equal_the_mesh(layout: str, model: Any, loss: Any) -> None:
+    scheme = make_scheme(layout, precision="fp32")
     with jax.enable_x64(False):  # as in the threads of the islands
-        program = diamond.compile(scheme, make_dropping, squares, batch=tiny_batch(0))
+        program = diamond.compile(scheme, model, loss, batch=tiny_batch(0))
         state = program.init(jax.random.key(0))
         for step in range(STEPS):
             state, _ = program.step(state, tiny_batch(step))
