@@ -50,3 +50,25 @@ def test_compile_refuses_sums_without_adding_a_word():
     with pytest.raises(ValueError, match="pass over the data"):
         diamond.compile(diamond.Scheme("a"), diamond.sums(max, max, init={"a": 0}))
     assert find_term("sums", "model") is None
+
+
+@pytest.mark.slow
+def test_own_sums_are_searched(tmp_path):
+    (tmp_path / "a.csv").write_text(
+        "x,y\n" + "".join(f"{i},{i}.5\n" for i in range(50))
+    )
+    mean = diamond.sums(
+        lambda params, rows: {"y": rows.y.sum(), "n": float(len(rows.y))},
+        lambda params, totals: {
+            "mean": (params["mean"] + totals["y"] / totals["n"]) / 2
+        },
+        init={"mean": np.zeros(())},
+        measure=lambda params, batch: {"loss": abs(batch["y"] - params["mean"]).mean()},
+    )
+    data = diamond.Table("a.csv", "y", held_out=0.4)
+    scheme = diamond.Scheme(
+        "a", data=data, vary=(diamond.Choice("train.steps", ("1", "4")),)
+    )
+    trials, best = diamond.sweep(scheme, tmp_path / "out", tmp_path, model=mean)
+    assert [trial.step for trial in trials] == [4, 1]
+    assert best.metrics["loss"] == trials[0].value

@@ -234,3 +234,44 @@ def test_blocks_behind_a_table_follow_the_reference() -> None:
         "rows", "zero(stage = 3)", train="remat = block", optimizer="sgd(lr = 0.01)"
     )
     assert_follows_the_reference(scheme, model=Deep)
+
+
+@pytest.fixture
+def run_clicks(tmp_path):
+    studies.write_table(tmp_path / "site0.csv", 0)
+    table = studies.TABLE.replace("{site}", "0").replace("partition = files", "")
+    rest = f"model clicks {{ rows = 64; dim = 2; width = 4; layers = 1 }}\ndata {table}"
+
+    def run(out, *roles, steps=4, **settings):
+        scheme = write(*roles, rest=rest, **settings)
+        scheme = replace(scheme, train=replace(scheme.train, steps=steps))
+        result = diamond.run(scheme, tmp_path / out, tmp_path)
+        return result.metrics["loss"]
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("other", ["zero", f"{{ {DILOCO} }}"])
+def test_a_run_resumes_beside_an_axis(run_clicks, other) -> None:
+    run_clicks("parts", other, "rows", steps=3)
+    assert_close(run_clicks("parts", other, "rows"), run_clicks("whole", other, "rows"))
+
+
+@pytest.mark.slow
+def test_pretrained_tables_train_with_a_plugin(run_clicks, tmp_path) -> None:
+    @diamond.optimizer
+    def own(lr):
+        return optax.adagrad(lr)
+
+    run_clicks("first", "rows")
+    diamond.export(tmp_path / "first", tmp_path / "a.safetensors")
+    start = 'pretrained = "a.safetensors"'
+    group = 'groups = [group(paths = ["*embedding"], optimizer = own(lr = 0.1))]'
+    dense = {"optimizer": "adagrad(lr = 0.1)", "train": start}
+    expected = run_clicks("dense", "{ }", **dense)
+    assert_close(
+        run_clicks("all", "rows", optimizer="own(lr = 0.1)", train=start), expected
+    )
+    dense["train"] += f"; {group}"
+    assert_close(run_clicks("group", "{ }", "rows", **dense), expected)
