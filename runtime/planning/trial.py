@@ -136,9 +136,11 @@ def shrink_scheme(scheme: Scheme, steps: int) -> Scheme:
         checkpoint=None,
         keep=None,
         stop=None,
-        groups=(),  # They may name layers that the copy lacks.
-        adapt=scheme.train.adapt and replace(scheme.train.adapt, targets=()),
+        groups=tuple(replace(x, optimizer=None) for x in scheme.train.groups),
     )
+    if train.pretrained is None:  # Patterns may name layers that the copy lacks.
+        adapt = train.adapt and replace(train.adapt, targets=())
+        train = replace(train, groups=(), adapt=adapt)
     copy = Scheme(scheme.name, model, data, train, mesh, replicas=replicas)
     raise_findings(f for f in iter_findings(copy) if f.severity == "error")
     return copy

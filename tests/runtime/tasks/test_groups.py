@@ -1,5 +1,7 @@
 """Groups of parameters: each is frozen, or has its own optimizer or rate."""
 
+from dataclasses import replace
+
 import jax
 import numpy as np
 import optax
@@ -8,6 +10,7 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.runtime.failures import SetupError
+from diamond.runtime.planning.trial import shrink_scheme
 from diamond.runtime.reference.engine import ReferenceEngine
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
@@ -208,3 +211,10 @@ def test_the_reference_neither_sends_nor_counts_what_is_frozen(load, clauses):
 def test_the_reference_counts_no_frozen_bucket_of_zero(load):
     mesh = over("zero(stage = 2, compression = qsgd(bucket = 8))")
     follow_reference(load(MLP + mesh, f"precision = fp64; {FROZEN}"))
+
+
+def test_the_planner_measures_a_pretrained_model_with_its_groups(load):
+    scheme = load(MLP, 'groups = [group(paths = ["head/*"], anew = true)]')
+    train = replace(scheme.train, pretrained="a.safetensors")
+    assert not shrink_scheme(scheme, 200).train.groups
+    assert shrink_scheme(replace(scheme, train=train), 200).train.groups == train.groups
