@@ -11,7 +11,7 @@ import ctypes
 import functools
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import jax
@@ -115,6 +115,16 @@ def unwrap_jaxpr(jaxpr: Any) -> core.Jaxpr:
     return cast(core.Jaxpr, getattr(jaxpr, "jaxpr", jaxpr))
 
 
+def is_var(atom: Any) -> bool:
+    """Returns whether an operand in a jaxpr is a variable, and no literal."""
+    return not isinstance(atom, core.Literal)
+
+
+def read_atom(atom: Any, values: Mapping[Any, Any]) -> Any:
+    """Returns the value of an operand, given those of the variables."""
+    return values[atom] if is_var(atom) else atom.val
+
+
 def run_jaxpr(
     jaxpr: core.Jaxpr,
     arguments: Sequence[Any],
@@ -133,12 +143,18 @@ def run_jaxpr(
         One value per output variable.
     """
     values = dict(zip([*jaxpr.constvars, *jaxpr.invars], arguments, strict=True))
+    run_equations(jaxpr.eqns, values, should_inline)
+    return [read_atom(atom, values) for atom in jaxpr.outvars]
 
-    def read(atom: Any) -> Any:
-        return atom.val if isinstance(atom, core.Literal) else values[atom]
 
-    for equation in jaxpr.eqns:
-        inputs = map(read, equation.invars)
+def run_equations(
+    equations: Iterable[core.JaxprEqn],
+    values: dict[Any, Any],
+    should_inline: Callable[[core.JaxprEqn], bool] = lambda equation: False,
+) -> None:
+    """Interprets equations, reading and writing the `values` of their variables."""
+    for equation in equations:
+        inputs = [read_atom(atom, values) for atom in equation.invars]
         # `bind` drops the named scopes, which identify collectives.
         scope = str(equation.source_info.name_stack)
         with jax.named_scope(scope) if scope else contextlib.nullcontext():
@@ -151,7 +167,6 @@ def run_jaxpr(
         if not equation.primitive.multiple_results:
             results = [results]
         values.update(zip(equation.outvars, results, strict=True))
-    return [read(atom) for atom in jaxpr.outvars]
 
 
 def inline_marked_calls(traced: Any) -> Any:

@@ -21,6 +21,7 @@ from jax.extend import core
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.compat import compile_traced, dce_jaxpr, inline_marked_calls
+from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.step.state import add_dims, drop_dims
 
 Tree = Any
@@ -233,7 +234,7 @@ class Turns:
             held = resident.union(*([*t.inputs, *t.jaxpr.outvars] for t in pair))
             held -= {t.inputs[position] for t in pair for position in t.donated}
             within = max(temporaries[t.key] for t in pair)
-            peak = max(peak, _count_bytes(held) + within)
+            peak = max(peak, count_atom_bytes(held) + within)
             resident |= set(turn.jaxpr.outvars) - self._on_host
             resident -= set(turn.expired)
         return peak
@@ -241,7 +242,7 @@ class Turns:
     def count_spilled_bytes(self) -> int:
         """Returns the size of a device's intermediate arrays in host memory."""
         outputs = {v for turn in self.turns for v in turn.jaxpr.outvars}
-        return _count_bytes(outputs & self._on_host - self._shardings.keys())
+        return count_atom_bytes(outputs & self._on_host - self._shardings.keys())
 
 
 def _wait(arrays: Iterable[jax.Array]) -> None:
@@ -336,7 +337,3 @@ def _make_key(jaxpr: core.Jaxpr) -> Hashable:
 
 def _list_variables(tree: Tree) -> list[Any]:
     return [atom for atom in jax.tree.leaves(tree) if isinstance(atom, core.Var)]
-
-
-def _count_bytes(variables: Iterable[Any]) -> int:
-    return sum(v.aval.size * v.aval.dtype.itemsize for v in variables)

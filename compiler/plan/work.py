@@ -1,6 +1,8 @@
 """The plan node that counts what a device computes in a step."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,3 +29,9 @@ class Work:
     tile_bytes: float = 0.0
     elements: float = 0.0
     kernels: float = 0.0
+
+
+def count_atom_bytes(atoms: Iterable[Any]) -> int:
+    """Returns the total size of the arrays among operands in a jaxpr."""
+    arrays = [atom.aval for atom in atoms if hasattr(atom.aval, "dtype")]
+    return sum(int(array.size * array.dtype.itemsize) for array in arrays)

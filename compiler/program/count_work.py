@@ -2,7 +2,6 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterable
 from typing import Any
 
 from jax.extend import core
@@ -14,6 +13,7 @@ from diamond.compiler.compat import (
 )
 from diamond.compiler.plan import Work
 from diamond.compiler.plan.scopes import parse_branch_fractions
+from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.program.dataflow import ALIASING
 from diamond.compiler.program.liveness import FUSIBLE
 from diamond.compiler.program.model_flops import count_product_flops
@@ -66,7 +66,9 @@ def _count_bodies(
         total = _scale(total, params["length"])
         num_consts, num_carry = count_scan_operands(params)
         sliced = equation.invars[num_consts + num_carry :]
-        total["other_bytes"] += _count_bytes([*sliced, *equation.outvars[num_carry:]])
+        total["other_bytes"] += count_atom_bytes(
+            [*sliced, *equation.outvars[num_carry:]]
+        )
     if params.get("name") in _ATTENTION_LOOPS:
         total["tile_bytes"] = total.pop("product_bytes", 0) + total.pop(
             "other_bytes", 0
@@ -87,17 +89,12 @@ def _count_operation(equation: core.JaxprEqn) -> Counter[str]:
     if name in FUSIBLE:
         result: Any = equation.outvars[0].aval
         return Counter(elements=math.prod(result.shape))
-    num_bytes = _count_bytes([*equation.invars, *equation.outvars])
+    num_bytes = count_atom_bytes([*equation.invars, *equation.outvars])
     if name == "dynamic_update_slice":  # The rest of the array stays where it is.
-        num_bytes = 2 * _count_bytes(equation.invars[1:])
+        num_bytes = 2 * count_atom_bytes(equation.invars[1:])
     if flops := count_product_flops(equation):
         return Counter(product_flops=flops, product_bytes=num_bytes, kernels=1)
     return Counter(other_bytes=num_bytes, kernels=1)
-
-
-def _count_bytes(atoms: Iterable[Any]) -> int:
-    arrays = [atom.aval for atom in atoms if hasattr(atom.aval, "dtype")]
-    return sum(math.prod(array.shape) * array.dtype.itemsize for array in arrays)
 
 
 def _scale(counts: Counter[str], factor: Any) -> Counter[str]:

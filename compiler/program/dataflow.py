@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from jax.extend import core
 
-from diamond.compiler.compat import unwrap_jaxpr
+from diamond.compiler.compat import is_var, unwrap_jaxpr
 
 SizeFn = Callable[[Any], int]  # Maps a jaxpr variable to its size in bytes.
 
@@ -106,7 +106,7 @@ def build_graph(jaxpr: core.Jaxpr, count_bytes: SizeFn) -> Graph:
             array.readers.append(index)
         for array in op.outputs:
             array.defined_at = index
-    results = [var for var in jaxpr.outvars if _is_var(var)]
+    results = [var for var in jaxpr.outvars if is_var(var)]
     for var in results:
         env[var].is_result = True
     return Graph(ops, env, {env[var] for var in results if var not in reshaped_vars})
@@ -130,7 +130,7 @@ def _flatten_jaxpr(
             results = dict(zip(eqn.outvars, body.outvars, strict=True))
             env.update({var: _get_node(x, body_env) for var, x in results.items()})
             reshaped_vars.update(
-                [var for var, x in results.items() if _is_var(x) and x in reshaped_vars]
+                [var for var, x in results.items() if is_var(x) and x in reshaped_vars]
             )
         elif name in ALIASING:
             env.update(zip(eqn.outvars, inputs, strict=False))
@@ -139,17 +139,13 @@ def _flatten_jaxpr(
         else:
             outputs = [ArrayNode(count_bytes(var)) for var in eqn.outvars]
             env.update(zip(eqn.outvars, outputs, strict=True))
-            operands = [env[atom] if _is_var(atom) else None for atom in eqn.invars]
+            operands = [env[atom] if is_var(atom) else None for atom in eqn.invars]
             yield OpNode(name, params, operands, outputs)
-
-
-def _is_var(atom: Any) -> bool:
-    return not isinstance(atom, core.Literal)
 
 
 def _get_node(atom: Any, env: dict[Any, ArrayNode]) -> ArrayNode:
     """Returns the node of a variable, or a new constant node for a literal."""
-    return env[atom] if _is_var(atom) else ArrayNode()
+    return env[atom] if is_var(atom) else ArrayNode()
 
 
 def _merge_all_reduces(ops: Iterable[OpNode]) -> list[OpNode]:

@@ -23,6 +23,7 @@ import jax
 from jax.extend import core
 
 from diamond.compiler.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.program.dataflow import ArrayNode, OpNode, SizeFn, build_graph
 
 
@@ -47,12 +48,12 @@ FUSIBLE = _CHEAP | _EXPENSIVE
 
 def count_device_bytes(var: Any) -> int:
     """Returns the size of a jaxpr variable in bytes, or 0 if it is in host memory."""
-    return 0 if _is_on_host(var) else _count_aval_bytes(var)
+    return 0 if _is_on_host(var) else count_atom_bytes([var])
 
 
 def count_host_bytes(var: Any) -> int:
     """Returns the size of a jaxpr variable in bytes, or 0 if it is in device memory."""
-    return _count_aval_bytes(var) if _is_on_host(var) else 0
+    return count_atom_bytes([var]) if _is_on_host(var) else 0
 
 
 def estimate_peak_bytes(
@@ -105,10 +106,6 @@ def _is_temporary(array: ArrayNode) -> bool:
 
 def _is_on_host(var: Any) -> bool:
     return bool(var.aval.memory_space == jax.memory.Space.Host)
-
-
-def _count_aval_bytes(var: Any) -> int:
-    return int(var.aval.size * var.aval.dtype.itemsize)
 
 
 def _analyze_body(

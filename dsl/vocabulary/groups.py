@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 
-from diamond.dsl.vocabulary.training import Call, Group, Train
+from diamond.dsl.vocabulary.training import Group, Train
 
 ADAPTER_KEY = "adapter"  # Attribute of a layer, and thus a part of parameter paths.
 
@@ -32,15 +32,3 @@ def find_group(train: Train, path: str) -> Group:
         if any(fnmatchcase(path, pattern) for pattern in group.paths):
             return group
     return Group((), frozen=is_frozen)
-
-
-def find_optimizer(train: Train, path: str) -> Call | None:
-    """Returns the optimizer that trains a parameter, or None if it is frozen.
-
-    Example:
-        >>> train = Train(groups=[Group(["tables/*"], optimizer=Call("adagrad"))])
-        >>> [find_optimizer(train, path).name for path in ("tables/0", "head/bias")]
-        ['adagrad', 'adam']
-    """
-    group = find_group(train, path)
-    return None if group.frozen else group.optimizer or train.optimizer

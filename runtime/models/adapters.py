@@ -120,14 +120,13 @@ def _adapt_class(cls: Any) -> Any:
     return type(cls)(cls.__name__, (cls,), members, pytree=is_pytree)
 
 
-def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs, place: str = "") -> M:
+def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     """Attaches an adapter to each target that has a `kernel`, in place.
 
     Args:
-        module: A model or a part of one, which is also returned.
+        module: The model, which is also returned.
         config: LoRA settings, or None to leave the module unchanged.
         rngs: Source of the `params` key that initializes the A factors.
-        place: The path of a part, such as `blocks/0/`.
 
     Example:
         >>> from diamond.dsl.vocabulary import Mlp
@@ -138,7 +137,7 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs, place: str = ""
     """
     if config is None:
         return module
-    layers = _find_targets(module, config.targets, place)
+    layers = _find_targets(module, config.targets)
     shapes = [(*x.kernel.shape[: _find_input_dims(x)[1]], config.rank) for x in layers]
     samples = sample_normal_by_keys(rngs.params(), shapes) if layers else []
     for layer, noise in zip(layers, samples, strict=True):
@@ -147,7 +146,7 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs, place: str = ""
     return module
 
 
-def _find_targets(module: nnx.Module, patterns: Sequence[str], place: str) -> list[Any]:
+def _find_targets(module: nnx.Module, patterns: Sequence[str]) -> list[Any]:
     nodes = {"".join(f"{k}/" for k in path): x for path, x in nnx.iter_graph(module)}
     if taken := [name for name in nodes if find_adapted_layer(name[:-1]) is not None]:
         raise ValueError(f"`adapt` needs the name `{taken[0][:-1]}`: rename that part")
@@ -163,7 +162,7 @@ def _find_targets(module: nnx.Module, patterns: Sequence[str], place: str) -> li
     chosen = {
         kind
         for name, kind in kinds.items()
-        if is_target(place + name, patterns) or not (patterns or name == "head/")
+        if is_target(name, patterns) or not (patterns or name == "head/")
     }
     names = [name for name, kind in kinds.items() if kind in chosen]
     if tied := [name for name in names if uses[id(nodes[name].kernel)] > 1]:

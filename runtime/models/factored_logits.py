@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import custom_vjp
 
+from diamond.compiler.parallelism.layers.online_softmax import einsum
 from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
 from diamond.compiler.parallelism.layers.token_blocks import (
     choose_block_size,
@@ -92,7 +93,7 @@ def _forward(
 ) -> tuple[LogitSums, tuple[jax.Array, ...]]:
     def reduce_block(index: jax.Array) -> LogitSums:
         block, classes = (read_block(a, index, size, 1) for a in (x, targets))
-        logits = _einsum(f"bte,{subscripts}->btv", block, kernel)
+        logits = einsum(f"bte,{subscripts}->btv", block, kernel)
         target_logits = jnp.where(_mark_targets(logits, classes), logits, 0)
         lse = jax.nn.logsumexp(logits, axis=-1)
         return LogitSums(lse, target_logits.sum(-1), logits.sum(-1))
@@ -117,13 +118,13 @@ def _backward(
         block_lse, d_lse, d_target, d_total = (
             read_block(a, index, size, 1)[..., None] for a in (lse, *d_sums)
         )
-        logits = _einsum(f"bte,{subscripts}->btv", block, kernel)
+        logits = einsum(f"bte,{subscripts}->btv", block, kernel)
         d_logits = d_lse * jnp.exp(logits - block_lse) + d_total
         d_logits += jnp.where(_mark_targets(logits, classes), d_target, 0)
         # As in `fp32_einsum`, the products run in the precision of their operands.
         d_logits = d_logits.astype(x.dtype)
         d_block = jnp.einsum(f"btv,{subscripts}->bte", d_logits, kernel)
-        d_kernel += _einsum(f"bte,btv->{subscripts}", block, d_logits)
+        d_kernel += einsum(f"bte,btv->{subscripts}", block, d_logits)
         return (write_block(dx, d_block, index, 1), d_kernel), None
 
     # The kernel's gradient is a sum over tokens, which needs fp32.
@@ -140,8 +141,3 @@ _reduce_blocks.defvjp(_forward, _backward)
 
 def _mark_targets(logits: jax.Array, classes: jax.Array) -> jax.Array:
     return jnp.arange(logits.shape[-1], dtype=classes.dtype) == classes[..., None]
-
-
-def _einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
-    dtype = jnp.promote_types(a.dtype, jnp.float32)
-    return jnp.einsum(subscripts, a, b, preferred_element_type=dtype)

@@ -116,7 +116,7 @@ def attend_block(
     max_score = jnp.max(scores, axis=-1)
     weights = jnp.exp(scores - max_score[..., None])
     grouped = _group_heads(weights.astype(v.dtype), v, dim=1)
-    numerator = _einsum("bh...qk,bkhd->bh...qd", grouped, v)
+    numerator = einsum("bh...qk,bkhd->bh...qd", grouped, v)
     numerator = numerator.reshape(*max_score.shape, v.shape[3])
     return SoftmaxSums(max_score, jnp.sum(weights, axis=-1), numerator)
 
@@ -147,12 +147,12 @@ def attend_block_vjp(
     delta = _group_heads(delta, k, dim=1)
     grouped_q = _group_heads(q, k, dim=2)
     d_out = _group_heads(d_out, k, dim=2)
-    dv = _einsum("bh...qk,bqh...d->bkhd", weights.astype(d_out.dtype), d_out)
-    d_weights = _einsum("bqh...d,bkhd->bh...qk", d_out, v)
+    dv = einsum("bh...qk,bqh...d->bkhd", weights.astype(d_out.dtype), d_out)
+    d_weights = einsum("bqh...d,bkhd->bh...qk", d_out, v)
     # This is the softmax VJP, as `delta` equals sum(weights * d_weights) over all keys.
     d_scores = (weights * (d_weights - delta[..., None])).astype(q.dtype)
-    dq = _einsum("bh...qk,bkhd->bqh...d", d_scores, k)
-    dk = _einsum("bh...qk,bqh...d->bkhd", d_scores, grouped_q)
+    dq = einsum("bh...qk,bkhd->bqh...d", d_scores, k)
+    dk = einsum("bh...qk,bqh...d->bkhd", d_scores, grouped_q)
     return dq.reshape(q.shape), KeyValue(dk, dv)
 
 
@@ -161,7 +161,7 @@ def _compute_scores(
 ) -> jax.Array:
     """Returns the attention logits, `[examples, heads, query tokens, key tokens]`."""
     num_examples, num_tokens, num_heads, _ = q.shape
-    scores = _einsum("bqh...d,bkhd->bh...qk", _group_heads(q, k, dim=2), k)
+    scores = einsum("bqh...d,bkhd->bh...qk", _group_heads(q, k, dim=2), k)
     scores = scores.reshape(num_examples, num_heads, num_tokens, -1)
     return scores if is_visible is None else jnp.where(is_visible, scores, HIDDEN_SCORE)
 
@@ -175,7 +175,7 @@ def _group_heads(x: jax.Array, keys: jax.Array, dim: int) -> jax.Array:
     return x if x.shape[dim] == num_kv_heads else split_heads(x, num_kv_heads, dim)
 
 
-def _einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
+def einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
     """Computes an einsum with an output of at least fp32."""
     dtype = jnp.promote_types(a.dtype, jnp.float32)
     return jnp.einsum(subscripts, a, b, preferred_element_type=dtype)

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
+from diamond.compiler.compat import is_var, read_atom, run_equations
+
 Equations = Sequence[core.JaxprEqn]
 InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]
 
@@ -83,21 +85,21 @@ def split_backward(
 
     def forward(*inputs: Any) -> tuple[Any, InputVjp]:
         env = constants | dict(zip(input_vars, jax.tree.leaves(inputs), strict=True))
-        _run_equations(forward_eqns, env)
+        run_equations(forward_eqns, env)
 
         def input_vjp(d_output: Any) -> tuple[jax.Array, list[jax.Array]]:
             env.update(zip(d_output_vars, jax.tree.leaves(d_output), strict=True))
-            _run_equations(backward_eqns, env)
-            return _read_value(dx, env), [env[var] for var in residual_vars]
+            run_equations(backward_eqns, env)
+            return read_atom(dx, env), [env[var] for var in residual_vars]
 
-        result = jax.tree.unflatten(output_tree, [_read_value(y, env) for y in outputs])
+        result = jax.tree.unflatten(output_tree, [read_atom(y, env) for y in outputs])
         return result, input_vjp
 
     def weight_vjp(weights: Any, residuals: Sequence[jax.Array]) -> Any:
         env = constants | dict(zip(weight_vars, jax.tree.leaves(weights), strict=True))
         env |= dict(zip(residual_vars, residuals, strict=True))
-        _run_equations(w_eqns, env)
-        return jax.tree.unflatten(weight_tree, [_read_value(g, env) for g in d_weights])
+        run_equations(w_eqns, env)
+        return jax.tree.unflatten(weight_tree, [read_atom(g, env) for g in d_weights])
 
     shapes = [jax.ShapeDtypeStruct(v.aval.shape, v.aval.dtype) for v in residual_vars]
     return SplitBackward(shapes, forward, weight_vjp)
@@ -120,44 +122,23 @@ def _plan_weight_pass(
     w_eqns = [eqn for eqn in jaxpr.eqns if eqn in deferred or eqn in recomputed]
 
     # W also needs any weight gradient that B produces as a by-product.
-    needed = _collect_inputs(w_eqns).union(filter(_is_var, d_weights))
+    needed = _collect_inputs(w_eqns).union(filter(is_var, d_weights))
     available = weight_derived.union(var for eqn in w_eqns for var in eqn.outvars)
     # List the residuals in jaxpr order, since set order would vary between runs.
     all_vars = [*jaxpr.invars, *(var for eqn in jaxpr.eqns for var in eqn.outvars)]
     return w_eqns, [var for var in all_vars if var in needed and var not in available]
 
 
-def _is_var(atom: Any) -> bool:
-    return not isinstance(atom, core.Literal)
-
-
 def _collect_inputs(eqns: Iterable[core.JaxprEqn]) -> set[Any]:
-    return {atom for eqn in eqns for atom in eqn.invars if _is_var(atom)}
+    return {atom for eqn in eqns for atom in eqn.invars if is_var(atom)}
 
 
 def _select_needed(eqns: Equations, results: Iterable[Any]) -> Equations:
     """Returns the equations that `results` depend on, in their original order."""
-    needed = {atom for atom in results if _is_var(atom)}
+    needed = {atom for atom in results if is_var(atom)}
     selected = []
     for eqn in reversed(eqns):
         if any(var in needed for var in eqn.outvars):
             selected.append(eqn)
             needed |= _collect_inputs([eqn])
     return selected[::-1]
-
-
-def _run_equations(eqns: Iterable[core.JaxprEqn], env: dict[Any, Any]) -> None:
-    """Interprets jaxpr equations, reading and writing variable values in `env`."""
-    for eqn in eqns:
-        params = eqn.primitive.get_bind_params(eqn.params)
-        values = [_read_value(atom, env) for atom in eqn.invars]
-        # `bind` drops the original named scopes, which identify collectives in the HLO.
-        with jax.named_scope(str(eqn.source_info.name_stack)):
-            results = eqn.primitive.bind(*values, **params)
-        if not eqn.primitive.multiple_results:
-            results = [results]
-        env.update(zip(eqn.outvars, results, strict=True))
-
-
-def _read_value(atom: Any, env: dict[Any, Any]) -> Any:
-    return env[atom] if _is_var(atom) else atom.val

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from diamond.runtime.data.corpus import ENCODINGS
+from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.failures import DataError
 
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
@@ -84,16 +85,6 @@ class Record(NamedTuple):
     first_line: int
     last_line: int
     cells: list[str]
-
-
-def fold_name(name: str) -> str:
-    """Returns what remains of a name without case, outer spaces and letter forms.
-
-    Example:
-        >>> fold_name(" Dose") == fold_name("DOSE")
-        True
-    """
-    return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
 def read_text(path: Path, encoding: str = "utf-8") -> Iterator[bytes]:

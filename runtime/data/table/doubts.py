@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import join_words, shorten
+from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.table.cells import MISSING_WORDS, is_text
 from diamond.runtime.data.table.columns import read_numbers
-from diamond.runtime.data.table.dialect import fold_name
 from diamond.runtime.data.table.layout import ColumnLayout
 from diamond.runtime.data.table.source import RowBlock
 from diamond.runtime.data.table.stats import TableStats

@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 from diamond.dsl.diagnostics.wording import did_you_mean, shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.dataset import LogFn, fold_name
 from diamond.runtime.data.table import format_1
 from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text, may_contain
 from diamond.runtime.data.table.columns import (
@@ -27,7 +27,7 @@ from diamond.runtime.data.table.columns import (
     match_columns,
     require_columns,
 )
-from diamond.runtime.data.table.dialect import Hints, fold_name
+from diamond.runtime.data.table.dialect import Hints
 from diamond.runtime.data.table.layout import is_unnamed, list_roles, may_have_classes
 from diamond.runtime.data.table.source import (
     RowBlock,

@@ -21,6 +21,7 @@ from diamond.compiler.exchange.compression.dgc import DgcState
 from diamond.compiler.exchange.consistency.streaming import StreamingState
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.frozen import FrozenLeaves
+from diamond.compiler.step.model_variables import is_float
 from diamond.compiler.step.state import State
 from diamond.runtime.checkpoints import leaves, resize
 from diamond.runtime.islands.messages import Array
@@ -134,7 +135,7 @@ def broadcast_to_members(state: State, program: Program) -> State:
 def select_replica(state: State, frozen: FrozenLeaves) -> list[Any]:
     """Returns the replica's floating-point leaves that may differ between members."""
     (params, _), (average, _) = map(frozen.split, (state.params, state.average))
-    return list(filter(_is_float, jax.tree.leaves((params, state.variables, average))))
+    return list(filter(is_float, jax.tree.leaves((params, state.variables, average))))
 
 
 def export_replica(state: State, frozen: FrozenLeaves) -> list[Array]:
@@ -149,13 +150,9 @@ def import_replica(
     remaining = iter(arrays)
     (params, base), (average, _) = map(frozen.split, (state.params, state.average))
     params, variables, average = jax.tree.map(
-        lambda x: jax.device_put(next(remaining), x.sharding) if _is_float(x) else x,
+        lambda x: jax.device_put(next(remaining), x.sharding) if is_float(x) else x,
         (params, state.variables, average),
     )
     average = None if average is None else frozen.join(average, base)
     params = frozen.join(params, base)
     return state._replace(params=params, variables=variables, average=average)
-
-
-def _is_float(leaf: jax.Array) -> bool:
-    return bool(jax.numpy.issubdtype(leaf.dtype, jax.numpy.floating))

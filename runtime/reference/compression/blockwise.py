@@ -91,7 +91,8 @@ class _Packing(NamedTuple):
         seed, count = context.derive_seed(Stream.ROUNDING), self.places.size // size
         sample = partial(noise.sample_uniform, seed, context.index)
         chunks = [sample(count + i, self.chunk_size) for i in range(count)]
-        return np.concatenate(chunks)[np.split(self.places, count)[rank]]
+        samples: Array = np.concatenate(chunks)[np.split(self.places, count)[rank]]
+        return samples
 
     def sample_noise_by_leaf(
         self, context: ExchangeContext, rank: int, size: int
