@@ -222,3 +222,15 @@ def _are_same(ours: list[Any], theirs: list[Any]) -> bool:
         a is b or (not isinstance(a, jax.core.Tracer) and np.array_equal(a, b))
         for a, b in zip(ours, theirs, strict=True)
     )
+
+
+def _is_node(value: Any) -> bool:
+    return isinstance(value, nnx.Pytree | nnx.Variable)
+
+
+@functools.cache
+def _intercept_class(cls: type) -> type:
+    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._diamond_route.apply(self, args, kwargs)
+
+    return derive_class(cls, (cls,), {"__call__": call})
