@@ -61,7 +61,7 @@ def _guard_compilation_cache() -> None:
 
     def read_if_safe(key: str, options: Any, backend: Any, *rest: Any) -> Any:
         executable, seconds = read(key, options, backend, *rest)
-        if executable is not None and backend.platform == "cpu":
+        if executable and backend.platform == "cpu" and options.num_partitions > 1:
             # The entry computation is printed last.
             nested = executable.hlo_modules()[0].to_string().rpartition("\nENTRY ")[0]
             if _COLLECTIVE.search(nested):

@@ -36,10 +36,7 @@ from diamond.compiler.plan.plan import (
 from diamond.compiler.program.batches import check_batch, put_batch
 from diamond.compiler.program.buffer_views import assemble_local_shards
 from diamond.compiler.program.certify import Certificate, certify
-from diamond.compiler.program.estimates import (
-    add_activation_memory,
-    add_flops,
-)
+from diamond.compiler.program.estimates import add_activation_memory, add_flops
 from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.explain import explain

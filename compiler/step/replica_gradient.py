@@ -23,10 +23,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.layers.block_loop import (
-    LoopSettings,
-    configure_loop,
-)
+from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.parallelism.model_axes import ModelAxes, find_model_axes
 from diamond.compiler.parallelism.pipeline import (
     count_microbatches,

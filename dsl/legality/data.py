@@ -55,11 +55,14 @@ def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
         )
 
 
-def check_separator(scheme: Scheme) -> Iterator[Finding]:
-    """Checks the prerequisites of `separator`, which masks other documents."""
+def check_text(scheme: Scheme) -> Iterator[Finding]:
+    """Checks the prerequisites of `context`, and of the masks of a `separator`."""
     text = scheme.data
     if not isinstance(text, Text):
         return
+    if text.context is not None and scheme.model is not None:
+        message = "for a built-in model, `context` is a setting of `model`"
+        yield Finding("D022", message, ("data", "context"), help="move it there")
     if text.separator is None:
         if text.split_files:
             message = "`split_files` has no effect without a `separator`"

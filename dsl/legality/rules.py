@@ -76,7 +76,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     sites.check_partition_column,
     sites.check_site_files,
     data.check_held_out,
-    data.check_separator,
+    data.check_text,
     models.check_model_input,
     rows.check_clicks,
     models.check_loss,

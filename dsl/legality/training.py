@@ -24,9 +24,7 @@ from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
 from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
-from diamond.dsl.vocabulary.parallelism import (
-    DataParallel,
-)
+from diamond.dsl.vocabulary.parallelism import DataParallel
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import COMPRESSION, term_name

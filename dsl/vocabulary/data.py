@@ -70,6 +70,9 @@ class Text(Term):
         default=False,
     )
     partition: Partition | None = _partition_arg()
+    context: int | None = arg(
+        "tokens in a window for your own model; by default 128", default=None, minimum=1
+    )
 
 
 @record

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.plugin import plugins
 
 
 @click.command(
@@ -36,6 +37,7 @@ from diamond.runtime.cli import options
     help="Softmax temperature; 0 selects greedy decoding.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
+@plugins
 def sample(
     run: Path, prompt: str, num_tokens: int, temperature: float, seed: int
 ) -> None:

@@ -20,13 +20,7 @@ import numpy as np
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.policy import check_data_kind, count_update_steps
 from diamond.dsl.legality.timeline import iter_segments
-from diamond.dsl.vocabulary.data import (
-    Arrays,
-    Data,
-    Images,
-    Text,
-    get_path_arguments,
-)
+from diamond.dsl.vocabulary.data import Arrays, Data, Images, Text, get_path_arguments
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy

@@ -80,7 +80,7 @@ def open_data(
                 from diamond.runtime.data.table.open import scan_table
             return scan_table(config, root, loss, log, model).open(seed, log)
         case Text():
-            context = DEFAULT_CONTEXT
+            context = config.context or DEFAULT_CONTEXT
             if isinstance(model, Transformer):
                 context = model.context
             with explain_missing_library("text(tokenizer = ..)", "tokenizers"):

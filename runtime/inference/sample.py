@@ -9,7 +9,7 @@ all earlier keys and values in the cache.
 import codecs
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -124,6 +124,9 @@ def sample_text(
         raise InvalidSchemeError(f"`{run.scheme.name}`: {error}") from error
     model, params = build_model(run)
     prompt_ids = tokenizer.encode(prompt)
+    if run.scheme.train.pretrained is None:  # It has never attended any further.
+        window = min(config.window or config.context, config.context)
+        config = replace(config, window=window)
     tokens = sample_tokens(
         config,
         model,

@@ -24,8 +24,8 @@ from diamond.runtime.checkpoints.identity import read_saved_scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
-from diamond.runtime.models.capacity import lift_capacity
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
+from diamond.runtime.models.mixture import lift_capacity
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import (
     INPUTS_FILE,

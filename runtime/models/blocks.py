@@ -24,9 +24,7 @@ from diamond.compiler.parallelism.layers.block_loop import (
     scan_blocks,
     stack_blocks,
 )
-from diamond.compiler.parallelism.layers.remat import (
-    checkpoint_block,
-)
+from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.runtime.models.sharded_layers import derive_class
 from diamond.runtime.models.variables import Path, nest_by_strings, stringify_path
 

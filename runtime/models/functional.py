@@ -20,7 +20,6 @@ import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, BlockUse, Params
 from diamond.runtime.models.blocks import count_blocks
@@ -54,7 +53,6 @@ class FunctionalModule(NamedTuple):
         dims: Tree like `params` with a tuple of logical dim names per leaf. The tuple
             is empty for an unannotated parameter.
         dtypes: Dtype of each parameter, keyed by its dotted path.
-        cast_inputs: Casts model inputs to the compute dtype.
         variables: Functions that thread the variables through training, or None if the
             module has no variables.
         tables: The `/`-joined path of each `nnx.Embed`'s parameter.
@@ -69,7 +67,6 @@ class FunctionalModule(NamedTuple):
     export: Callable[[Params], Any]
     dims: Any
     dtypes: dict[str, Any]
-    cast_inputs: Callable[[Any], Any] = lambda x: x
     variables: VariableFunctions | None = None
     tables: tuple[str, ...] = ()
     num_blocks: int = 0
@@ -79,7 +76,7 @@ class FunctionalModule(NamedTuple):
 
     def apply(self, params: Params, *inputs: Any) -> Any:
         """Calls the module in evaluation mode."""
-        return self.merge(params)(*self.cast_inputs(inputs))
+        return self.merge(params)(*inputs)
 
 
 def functionalize(model: nnx.Module | ModuleFactory) -> FunctionalModule:
@@ -130,28 +127,6 @@ def select_submodule(
         return select(model)
     factory = _with_positional_rngs(model)
     return lambda rngs: select(factory(rngs))
-
-
-def with_precision(model: FunctionalModule, precision: str) -> FunctionalModule:
-    """Wraps a model to compute in the given precision.
-
-    Args:
-        model: The model to wrap. Its stored parameters keep their dtype.
-        precision: `bf16` rounds parameters and inputs on entry. `fp32` and `fp64`
-            return `model` unchanged.
-
-    Example:
-        >>> f = functionalize(lambda rngs: nnx.Linear(2, 3, rngs=rngs))
-        >>> params = f.init(jax.random.key(0))
-        >>> with_precision(f, "bf16").merge(params).kernel[...].dtype
-        dtype(bfloat16)
-    """
-    if precision != "bf16":
-        return model
-    return model._replace(
-        merge=lambda params: model.merge(round_to_bf16(params)),
-        cast_inputs=round_to_bf16,
-    )
 
 
 def call_in_training(

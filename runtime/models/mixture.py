@@ -10,6 +10,7 @@ The `apply_with_*` functions let losses treat dense models and mixtures uniforml
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
@@ -25,11 +26,9 @@ from diamond.compiler.parallelism.expert import (
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import EXPERT_DIM
-from diamond.compiler.step.task import Params
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert
 from diamond.runtime.models.blocks import apply_blocks
-from diamond.runtime.models.functional import FunctionalModule
 from diamond.runtime.models.layers import Dense, make_normal_param
 from diamond.runtime.models.transformer import (
     BlockBase,
@@ -265,7 +264,7 @@ def apply_with_penalty(
 
 
 def apply_with_metrics(
-    model: FunctionalModule, params: Params, x: jax.Array, *, may_factor: bool = False
+    module: Any, x: Any, may_factor: bool = False
 ) -> tuple[Any, dict[str, jax.Array]]:
     """Applies a model for evaluation and returns its outputs and per-example metrics.
 
@@ -273,14 +272,20 @@ def apply_with_metrics(
     exceeded expert capacity. Other models report no metrics. With `may_factor`, a long
     sequence gives `FactoredLogits`.
     """
-    module = model.merge(params)
-    x = model.cast_inputs(x)
     head = EmbedAndHead.factor_logits if may_factor else EmbedAndHead.compute_logits
     if not isinstance(module, MixtureModule):
         return apply_with_penalty(module, x, None, head)[0], {}
     # Route examples separately, so that results do not depend on the rest of the batch.
     features, stats = jax.vmap(lambda row: module.apply_with_routing(row[None]))(x)
     return head(module, features[:, 0]), {"dropped": stats.dropped[:, 0]}
+
+
+def lift_capacity(model: Any) -> Any:
+    """Gives any experts of `model` a slot for every token, so that none is dropped."""
+    for _, node in nnx.iter_graph(model):
+        if isinstance(node, Mixture):
+            node.routing = replace(node.routing, capacity=float(node.routing.experts))
+    return model
 
 
 def _average_stats(all_stats: Sequence[RoutingStats]) -> RoutingStats:

@@ -12,14 +12,10 @@ from operator import itemgetter
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.stages.stacked_blocks import (
-    BLOCKS,
-)
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import LAYERS
 from diamond.compiler.step.task import Params
-from diamond.runtime.models.functional import (
-    FunctionalModule,
-)
+from diamond.runtime.models.functional import FunctionalModule
 from diamond.runtime.models.variables import VariableFunctions
 
 

@@ -39,7 +39,6 @@ from diamond.dsl.vocabulary.metrics import Perplexity
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.models import FunctionalModule
 from diamond.runtime.models.factored_logits import FactoredLogits
-from diamond.runtime.models.functional import with_precision
 from diamond.runtime.models.mixture import apply_with_metrics
 from diamond.runtime.tasks.block_use import route_blocks
 from diamond.runtime.tasks.losses import (
@@ -96,14 +95,15 @@ def build_task(
     merge = model.merge  # Users get the module as they wrote it.
     model = route_blocks(model, objective, train, shapes)
     make_loss = functools.partial(_make_training_loss, model, objective)
-    if objective.accepts_shards:
-        task = _build_with_scheme_loss(train, model, make_loss(UNSHARDED), tx, inputs)
-        merge = with_precision(model._replace(merge=merge), train.precision).merge
-    else:
-        task = _build_with_user_loss(train, model, objective.loss(UNSHARDED), tx)
-    return task._replace(
-        init=widen_init(task.init) if train.precision == "fp64" else task.init,
+    task = Task(
+        init=widen_init(model.init) if train.precision == "fp64" else model.init,
+        loss=make_loss(UNSHARDED),
+        measure=lambda params, batch: {},
+        report=report_values,
+        optimizer=tx,
+        dims=model.dims,
         module=merge,
+        export=model.export,
         sharded_loss=make_loss if model.shard else None,
         routed_loss=make_loss(UNSHARDED) if model.has_experts else None,
         variables=_describe_variables(train, model, objective),
@@ -112,6 +112,10 @@ def build_task(
         row_finder=make_task_finder,
         optimizer_traits=traits,
     )
+    if not objective.accepts_shards:
+        return _add_user_loss(task, train, model, objective.loss(UNSHARDED))
+    task = task._replace(module=lambda params: merge(objective.casts.params(params)))
+    return _add_scheme_loss(task, train, model, inputs)
 
 
 def _select_shard(model: FunctionalModule, axes: ModelAxes) -> FunctionalModule:
@@ -132,17 +136,12 @@ def _make_training_loss(
     return loss
 
 
-def _build_with_scheme_loss(
-    train: Train,
-    model: FunctionalModule,
-    loss: Callable[[Params, Batch], Any],
-    optimizer: optax.GradientTransformation,
-    inputs: Template,
+def _add_scheme_loss(
+    task: Task, train: Train, model: FunctionalModule, inputs: Template
 ) -> Task:
     check_metrics(train)
     example_losses = make_example_losses(train.loss)
-    model = with_precision(model, train.precision)
-    casts = make_precision_casts(train.precision)
+    loss, casts = task.loss, make_precision_casts(train.precision)
     are_logits = isinstance(train.loss, CrossEntropy)
     # `report_means` derives the perplexity, whereas other metrics need all outputs.
     may_factor = are_logits and all(isinstance(m, Perplexity) for m in train.metrics)
@@ -150,8 +149,8 @@ def _build_with_scheme_loss(
     def apply(
         params: Params, batch: Batch, may_factor: bool = False
     ) -> tuple[Any, dict[str, jax.Array]]:
-        x = unflatten_batch(inputs, casts.batch(batch))
-        return apply_with_metrics(model, params, x, may_factor=may_factor)
+        params, x = casts.params((params, unflatten_batch(inputs, batch)))
+        return apply_with_metrics(model.merge(params), x, may_factor)
 
     def predict(params: Params, batch: Batch) -> Any:
         return apply(params, batch)[0]
@@ -186,14 +185,10 @@ def _build_with_scheme_loss(
             train.metrics, train.loss, outputs, batch["y"], mean_loss
         )
 
-    task = Task(
-        init=model.init,
+    task = task._replace(
         loss=lambda params, batch: split_aux(loss(params, batch))[0],
         measure=measure,
         report=functools.partial(report_means, train.loss),
-        optimizer=optimizer,
-        dims=model.dims,
-        export=model.export,
         predictions=Predictions(
             predict, output_metrics, model_metrics, are_logits, may_vote=True
         ),
@@ -206,18 +201,17 @@ def _build_with_scheme_loss(
     return task
 
 
-def _build_with_user_loss(
-    train: Train,
-    model: FunctionalModule,
-    user_loss: LossFn,
-    optimizer: optax.GradientTransformation,
+def _add_user_loss(
+    task: Task, train: Train, model: FunctionalModule, user_loss: LossFn
 ) -> Task:
     def loss(params: Params, batch: Batch) -> Any:
         batch = widen_to_fp64(batch) if train.precision == "fp64" else batch
+        module = model.merge(params)
         if model.has_experts:  # As in any evaluation, examples are routed separately.
-            apply = functools.partial(apply_with_metrics, model, params)
-            return user_loss(lambda tokens: apply(tokens)[0], batch)
-        return user_loss(model.merge(params), batch)
+            return user_loss(
+                lambda tokens: apply_with_metrics(module, tokens)[0], batch
+            )
+        return user_loss(module, batch)
 
     training_loss = loss_in_bf16(loss) if train.precision == "bf16" else loss
 
@@ -226,15 +220,7 @@ def _build_with_user_loss(
         bound_loss = functools.partial(training_loss, params)
         return measure_values(bound_loss, dict(batch), ["loss"])
 
-    return Task(
-        init=model.init,
-        loss=training_loss,
-        measure=measure,
-        report=report_values,
-        optimizer=optimizer,
-        dims=model.dims,
-        export=model.export,
-    )
+    return task._replace(loss=training_loss, measure=measure)
 
 
 def _describe_variables(

@@ -21,11 +21,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
     order_stacked_blocks,
 )
-from diamond.compiler.step.task import (
-    BatchShapes,
-    BlockUse,
-    Task,
-)
+from diamond.compiler.step.task import BatchShapes, BlockUse, Task
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.losses import has_numeric_targets
 from diamond.dsl.vocabulary.models import Clicks, Lora, Model, Transformer

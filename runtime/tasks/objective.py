@@ -98,7 +98,7 @@ def make_objective(
 
         def compute(model: Any, batch: Batch) -> Any:
             x = unflatten_batch(inputs, batch)
-            outputs = model(round_to_bf16(x) if train.precision == "bf16" else x)
+            outputs = model(casts.params(x))
             losses = example_losses(outputs, batch["y"])
             return reduce_losses(apply_example_weights(losses, batch))
 

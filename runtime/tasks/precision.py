@@ -34,7 +34,7 @@ class PrecisionCasts(NamedTuple):
     """The dtype conversions around a forward pass.
 
     Attributes:
-        params: Converts stored parameters to the compute dtype.
+        params: Converts stored parameters, or inputs, to the compute dtype.
         batch: Converts a batch before it is passed to the loss.
         loss: Converts the loss value to the reported dtype.
     """

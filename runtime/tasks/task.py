@@ -23,9 +23,7 @@ from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.legality.parallelism.pipeline_module import check_module_parts
 from diamond.dsl.vocabulary.parallelism import Pipeline
-from diamond.dsl.vocabulary.roles import (
-    iter_active_strategies,
-)
+from diamond.dsl.vocabulary.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.sites import SiteDataset

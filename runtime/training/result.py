@@ -16,7 +16,7 @@ from diamond.compiler.program.program import Program
 from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.devices import keep_precision, set_precision
-from diamond.runtime.models.capacity import lift_capacity
+from diamond.runtime.models.mixture import lift_capacity
 from diamond.runtime.training.saved_weights import read_weights
 
 

@@ -213,10 +213,7 @@ def _check_rules_match(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding
 
 
 def _check_any_sharded(
-    scheme: Scheme,
-    params: Sequence[NamedParameter],
-    axis: Axis,
-    strategy: Term,
+    scheme: Scheme, params: Sequence[NamedParameter], axis: Axis, strategy: Term
 ) -> Iterator[Finding]:
     """Requires an axis to shard at least one dim."""
     has_experts = isinstance(strategy, Expert)

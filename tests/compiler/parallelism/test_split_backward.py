@@ -19,7 +19,7 @@ def _block(*beside):
     block = task.pipeline_parts(UNSHARDED).block
 
     def apply(params, x):
-        return block(params, None, x, None)[0]
+        return block(params, None, x, {"x": None})[0]
 
     return apply, jax.tree.map(lambda leaf: leaf[0], params["blocks"])
 

@@ -1,7 +1,6 @@
 """A mixture of experts against one that is written out expert by expert."""
 
 import dataclasses
-from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -144,7 +143,7 @@ def test_the_router_learns_from_both_losses() -> None:
 @pytest.mark.slow
 def test_an_example_is_measured_without_its_company() -> None:
     model, params = _model(dataclasses.replace(ROOMY, capacity=0.75))
-    run = jax.jit(partial(apply_with_metrics, model))
+    run = jax.jit(lambda p, x: apply_with_metrics(model.merge(p), x))
     outputs, notes = run(params, TOKENS)
     alone, mine = run(params, TOKENS[2:3])
     np.testing.assert_allclose(outputs[2], alone[0], atol=1e-6)
@@ -157,7 +156,7 @@ def test_a_later_token_changes_nothing() -> None:
     model, params = _model(dataclasses.replace(ROOMY, capacity=0.75))
     other = TOKENS.copy()
     other[:, 4:] = (other[:, 4:] + 1) % 16
-    run = jax.jit(partial(apply_with_metrics, model))
+    run = jax.jit(lambda p, x: apply_with_metrics(model.merge(p), x))
     before, after = (run(params, rows)[0] for rows in (TOKENS, other))
     np.testing.assert_allclose(before[:, :4], after[:, :4], atol=1e-6)
     assert not np.allclose(before[:, 4:], after[:, 4:])
@@ -167,7 +166,10 @@ def test_a_later_token_changes_nothing() -> None:
 def test_a_model_without_experts_says_nothing_beside() -> None:
     model, params = _model(None)
     assert apply_with_penalty(model.merge(params), TOKENS)[1] is None
-    assert jax.jit(partial(apply_with_metrics, model))(params, TOKENS)[1] == {}
+    assert (
+        jax.jit(lambda p, x: apply_with_metrics(model.merge(p), x))(params, TOKENS)[1]
+        == {}
+    )
 
 
 @pytest.mark.slow

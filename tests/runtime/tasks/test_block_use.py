@@ -348,7 +348,8 @@ def test_remat_without_effect_is_refused(model):
 
 def test_users_get_their_own_classes_back():
     task = own.make_own_task(scheme_of({"model"}, remat="block"), model=Deep)
-    assert type(task.module(task.abstract_params()).blocks[0]) is Block
+    params = jax.tree.map(lambda x: np.zeros(x.shape), task.abstract_params())
+    assert type(task.module(params).blocks[0]) is Block
 
 
 def test_an_embedding_is_not_rounded_under_fp64():
