@@ -194,14 +194,14 @@ class _Route:
             )
         before = x if isinstance(x, _Pending) else None
         blocks, x = ([*before.blocks, block], before.x) if before else ([block], x)
-        arguments, traced = jax.tree.leaves((args[1:], kwargs), _is_node), None
+        arguments, traced = jax.tree.leaves((args[1:], kwargs), _is_node), []
         if get_loop_settings().compares_blocks:
             # Only a trace of each call shows a closure or a counter that has changed.
             graph, variables, *constants = nnx.split(block, nnx.Variable, ...)
-            traced = jax.make_jaxpr(
+            closed = jax.make_jaxpr(
                 lambda own, x: call(nnx.merge(graph, own, *constants, copy=True), x)
             )(variables, x)
-            traced = [str(traced.jaxpr), *traced.consts]
+            traced = [str(closed.jaxpr), *closed.consts]
             if before and not _are_same(before.arguments, arguments):
                 raise NoLoopError("they get different arguments beside their input")
             if before and not _are_same(before.traced, traced):

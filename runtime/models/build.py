@@ -89,7 +89,7 @@ def make_module_factory(
         match config:
             case Transformer() if experts is not None:
                 module = MixtureModule(
-                    config, experts, num_outputs, axes, remat=remat, separator=separator
+                    experts, config, num_outputs, axes, remat=remat, separator=separator
                 )
             case Transformer():
                 module = TransformerModule(

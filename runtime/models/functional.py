@@ -21,7 +21,7 @@ from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.parallelism.model_axes import ModelAxes
-from diamond.compiler.step.task import EXAMPLE_INDICES, Batch, BlockUse, Params
+from diamond.compiler.step.task import BlockUse, Params
 from diamond.runtime.models.blocks import count_blocks
 from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.sharded_layers import (
@@ -127,38 +127,6 @@ def select_submodule(
         return select(model)
     factory = _with_positional_rngs(model)
     return lambda rngs: select(factory(rngs))
-
-
-def call_in_training(
-    submodule: FunctionalModule,
-    params: Params,
-    variables: Params | None,
-    batch: Batch,
-    statistics_axes: tuple[str, ...],
-    call: Callable[[Any], Any],
-) -> tuple[Any, Params | None]:
-    """Runs `call` on a rebuilt submodule and captures its variable updates.
-
-    Args:
-        submodule: The submodule, such as one block of a pipelined model.
-        params: Parameters of the submodule.
-        variables: Variables of the submodule. Other entries are passed through. None
-            selects evaluation mode, and is also used for stateless models.
-        batch: The current microbatch, whose `EXAMPLE_INDICES` entry seeds dropout.
-        statistics_axes: Mesh axes over which batch statistics are pooled.
-        call: Function of the NNX module.
-
-    Returns:
-        The result of `call` and the updated variables.
-    """
-    if variables is None or submodule.variables is None:
-        return call(submodule.merge(params)), variables
-    example_indices = batch[EXAMPLE_INDICES]
-    module = submodule.variables.merge(
-        params, variables, example_indices, statistics_axes
-    )
-    result = call(module)
-    return result, {**variables, **submodule.variables.read(module, variables)}
 
 
 def _with_positional_rngs(factory: Callable[..., nnx.Module]) -> ModuleFactory:

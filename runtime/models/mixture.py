@@ -32,7 +32,6 @@ from diamond.runtime.models.blocks import apply_blocks
 from diamond.runtime.models.layers import Dense, make_normal_param
 from diamond.runtime.models.transformer import (
     BlockBase,
-    EmbedAndHead,
     TransformerModule,
     find_documents,
 )
@@ -180,38 +179,17 @@ class MixtureBlock(BlockBase):
         return x + self.apply_dropout(y), stats
 
 
-class MixtureModule(EmbedAndHead):
-    """A decoder-only language model built from `MixtureBlock`s.
+class MixtureModule(TransformerModule):
+    """A transformer of `MixtureBlock`s, which all share one `routing`."""
 
-    Args:
-        config: Transformer hyperparameters.
-        routing: Routing configuration, shared by all layers.
-        vocab_size: Global vocabulary size.
-        axes: Device groups that shard the layers.
-        remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
-        separator: If set, an end-of-document token that attention does not cross.
-    """
-
-    def __init__(
-        self,
-        config: Transformer,
-        routing: Expert,
-        vocab_size: int,
-        axes: ModelAxes = UNSHARDED,
-        *,
-        remat: str = "none",
-        separator: int | None = None,
-    ) -> None:
-        super().__init__(config, vocab_size, axes, separator=separator)
-        self.remat = remat
+    def __init__(self, routing: Expert, *args: Any, **options: Any) -> None:
+        options["make_block"] = lambda config, axes: MixtureBlock(config, routing, axes)
+        super().__init__(*args, **options)
         self.routing = routing
-        blocks = (MixtureBlock(config, routing, axes) for _ in range(config.layers))
-        self.blocks = nnx.List(blocks)
 
-    def __call__(self, tokens: jax.Array) -> jax.Array:
-        """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""
-        features, _ = self.apply_with_routing(tokens)
-        return self.compute_logits(features)
+    def compute_features(self, tokens: jax.Array) -> jax.Array:
+        """Returns the last block's output."""
+        return self.apply_with_routing(tokens)[0]
 
     def apply_with_routing(
         self, tokens: jax.Array, groups: Any = None
@@ -245,7 +223,7 @@ def apply_with_penalty(
     module: Any,
     x: Any,
     groups: Any = None,
-    apply_head: Callable[[Any, jax.Array], Any] = EmbedAndHead.compute_logits,
+    apply_head: Callable[[Any, jax.Array], Any] = TransformerModule.compute_logits,
 ) -> tuple[Any, jax.Array | None]:
     """Returns any module's outputs, and a mixture's weighted balance loss or None.
 
@@ -272,7 +250,8 @@ def apply_with_metrics(
     exceeded expert capacity. Other models report no metrics. With `may_factor`, a long
     sequence gives `FactoredLogits`.
     """
-    head = EmbedAndHead.factor_logits if may_factor else EmbedAndHead.compute_logits
+    cls = TransformerModule
+    head = cls.factor_logits if may_factor else cls.compute_logits
     if not isinstance(module, MixtureModule):
         return apply_with_penalty(module, x, None, head)[0], {}
     # Route examples separately, so that results do not depend on the rest of the batch.

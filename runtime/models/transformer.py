@@ -150,11 +150,17 @@ class TransformerBlock(BlockBase):
         return x + self.apply_dropout(self.mlp(self.mlp_norm(x)))
 
 
-class EmbedAndHead(nnx.Module):
-    """The layers outside the blocks: embeddings, final norm and output head.
+class TransformerModule(nnx.Module):
+    """A decoder-only transformer that predicts the next token.
 
-    Full models extend this class, as checkpoints have these layers at the top level.
-    Tensor parallelism shards the embedding and the logits by vocabulary.
+    Args:
+        config: Architecture hyperparameters.
+        vocab_size: Global vocabulary size.
+        axes: Device groups that shard the layers. A sharded module must be called
+            inside `shard_map`, and returns logits for its local tokens and vocabulary.
+        remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
+        separator: If set, an end-of-document token that attention does not cross.
+        make_block: Builds one block from `config` and `axes`.
     """
 
     calls_apply_blocks = True
@@ -165,9 +171,12 @@ class EmbedAndHead(nnx.Module):
         vocab_size: int,
         axes: ModelAxes = UNSHARDED,
         *,
+        remat: str = "none",
         separator: int | None = None,
+        make_block: Any = TransformerBlock,
     ) -> None:
-        self.separator = separator
+        self.remat, self.separator = remat, separator
+        self.blocks = nnx.List(make_block(config, axes) for _ in range(config.layers))
         width = config.width
         local_vocab_size = axes.local_size("vocab", vocab_size)
         self.vocab_group = axes.tensor if local_vocab_size != vocab_size else None
@@ -231,34 +240,6 @@ class EmbedAndHead(nnx.Module):
         if self.head is None:
             return FactoredLogits(x, self.embed[...], vocab_dim=0)
         return FactoredLogits(x, self.head.kernel[...], vocab_dim=1)
-
-
-class TransformerModule(EmbedAndHead):
-    """A decoder-only transformer that predicts the next token.
-
-    Args:
-        config: Architecture hyperparameters.
-        vocab_size: Global vocabulary size.
-        axes: Device groups that shard the layers. A sharded module must be called
-            inside `shard_map`, and returns logits for its local tokens and vocabulary.
-        remat: Rematerialization of blocks: `none`, `block`, `full` or `offload`.
-        separator: If set, an end-of-document token that attention does not cross.
-    """
-
-    def __init__(
-        self,
-        config: Transformer,
-        vocab_size: int,
-        axes: ModelAxes = UNSHARDED,
-        *,
-        remat: str = "none",
-        separator: int | None = None,
-    ) -> None:
-        super().__init__(config, vocab_size, axes, separator=separator)
-        self.remat = remat
-        self.blocks = nnx.List(
-            TransformerBlock(config, axes) for _ in range(config.layers)
-        )
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""

@@ -114,7 +114,8 @@ def build_task(
     )
     if not objective.accepts_shards:
         return _add_user_loss(task, train, model, objective.loss(UNSHARDED))
-    task = task._replace(module=lambda params: merge(objective.casts.params(params)))
+    if train.precision == "bf16":
+        task = task._replace(module=lambda tree: merge(objective.casts.params(tree)))
     return _add_scheme_loss(task, train, model, inputs)
 
 

@@ -45,8 +45,8 @@ from diamond.runtime.tasks.build_task import build_task
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.objective import make_objective
 from diamond.runtime.tasks.pipeline_checks import check_loss_of_outputs
+from diamond.runtime.tasks.stages import make_stage_parts, split_transformer
 from diamond.runtime.tasks.targets import are_tokens, count_outputs
-from diamond.runtime.tasks.transformer_stages import make_transformer_parts
 
 # JAX caches traces and executables by function identity. Caching models and tasks lets
 # schemes that train the same model, e.g. in a comparison, share that work.
@@ -160,18 +160,9 @@ def make_built_in_task(
 
 
 def _make_factory(spec: _ModelSpec, axes: ModelAxes) -> ModuleFactory:
-    return make_module_factory(
-        spec.model,
-        spec.input_shape,
-        spec.num_outputs,
-        has_tokens=spec.has_tokens,
-        axes=axes,
-        remat=spec.remat,
-        experts=spec.experts,
-        separator=spec.separator,
-        adapt=spec.adapt,
-        num_categories=spec.num_categories,
-    )
+    options = spec._asdict()
+    del options["has_x64"]
+    return make_module_factory(options.pop("model"), axes=axes, **options)
 
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
@@ -206,9 +197,9 @@ def _build_model_task(
 
     def pipeline_parts(axes: ModelAxes, pooled: tuple[str, ...] = ()) -> PipelineParts:
         factory = _make_factory(spec._replace(model=replace(config, layers=1)), axes)
-        return make_transformer_parts(
-            factory, objective, train.remat, spec.separator, balance, axes, pooled
-        )
+        stages = split_transformer(factory, objective, spec.separator, axes)
+        stages = stages._replace(balance=balance)
+        return make_stage_parts(stages, objective, train.remat, axes, pooled)
 
     stacked = with_stacked_blocks(model, block_order)
     task = build_task(train, stacked, objective, optimizer, config.layers)

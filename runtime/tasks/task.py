@@ -7,16 +7,14 @@ module that must be split into pipeline stages.
 """
 
 from dataclasses import replace
+from functools import partial
 
 import optax
 from flax import nnx
 
 from diamond.compiler.collector import pause_collector
-from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
-from diamond.compiler.parallelism.stages.stacked_blocks import (
-    PipelineParts,
-    order_stacked_blocks,
-)
+from diamond.compiler.parallelism.model_axes import UNSHARDED
+from diamond.compiler.parallelism.stages.stacked_blocks import order_stacked_blocks
 from diamond.compiler.passes.trace_task import assign_dim_names
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import BatchShapes, Task
@@ -39,10 +37,11 @@ from diamond.runtime.tasks.pipeline_checks import (
     describe_parts,
     find_unsupported_variable,
 )
+from diamond.runtime.tasks.stages import make_stage_parts
 from diamond.runtime.tasks.targets import balance_classes
 from diamond.runtime.tasks.task_optimizer import expose_optimizer
 from diamond.runtime.tasks.tracing import inspect_module
-from diamond.runtime.tasks.user_pipeline import make_stage_parts, split_module
+from diamond.runtime.tasks.user_pipeline import make_stages, split_module
 
 
 @pause_collector()
@@ -136,14 +135,8 @@ def _make_pipeline_task(
     stacked = with_stacked_blocks(module.full, order)
     objective = make_objective(train, loss, inputs)
     task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
-    loss_fn, casts = objective.loss(UNSHARDED), objective.casts
-
-    def pipeline_parts(
-        axes: ModelAxes, statistics_axes: tuple[str, ...] = ()
-    ) -> PipelineParts:
-        del axes  # a user-defined model is not sharded within a stage
-        return make_stage_parts(module, loss_fn, casts, train.remat, statistics_axes)
-
+    stages = make_stages(module, objective.casts)
+    pipeline_parts = partial(make_stage_parts, stages, objective, train.remat)
     task = task._replace(pipeline_parts=pipeline_parts)
-    check_stages(module, task, loss_fn, shapes, axis)
+    check_stages(module, task, objective.loss(UNSHARDED), shapes, axis)
     return task
