@@ -76,10 +76,12 @@ class PluginData(PluginTerm):
 
     def open(self) -> Any:
         """Calls the user's function and returns its dataset."""
+        return self.function(**self.arguments())
+
+    def arguments(self) -> dict[str, Any]:
+        """Omits the `partition`, unless the function itself has that parameter."""
         known = inspect.signature(self.function).parameters
-        return self.function(
-            **{n: x for n, x in self.arguments().items() if n in known}
-        )
+        return {name: x for name, x in super().arguments().items() if name in known}
 
 
 def _partition_arg() -> Any:

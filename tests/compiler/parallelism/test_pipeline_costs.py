@@ -141,15 +141,10 @@ def test_blocks_that_do_not_divide_are_refused() -> None:
         piped_task(piped(TERMS["gpipe"], 8))
 
 
-def test_a_loss_of_the_caller_is_refused() -> None:
+def test_a_loss_that_reads_a_parameter_is_refused() -> None:
     scheme = piped(TERMS["gpipe"], 2, precision="fp32")
-    task = make_task(
-        scheme, Tokens(), loss=lambda model, batch: 0.0 * model.embed.sum()
-    )
-    with pytest.raises(
-        ValueError, match="cannot combine a built-in model with a user-defined loss"
-    ):
-        plan_scheme(scheme, task, Tokens().example_shapes())
+    with pytest.raises(ValueError, match="D125 your loss reads `embed` of the model"):
+        make_task(scheme, Tokens(), loss=lambda model, batch: 0.0 * model.embed.sum())
 
 
 def _beside(*outer: tuple, schedule: str = "one_f_one_b", stages: int = 2) -> Plan:

@@ -165,7 +165,8 @@ def test_a_plugin_may_take_a_literal_of_integers() -> None:
 def test_a_list_of_floats_is_not_described_as_strings() -> None:
     def mixture(weights: tuple[float, ...] = ()) -> None: ...
 
-    [field] = list_fields(make_term(mixture, PluginData))
+    field, added = list_fields(make_term(mixture, PluginData))
+    assert added.name == "partition"
     assert describe_expected(field).startswith("a list of numbers")
 
 
