@@ -13,6 +13,7 @@ from diamond.compiler.plan import Plan, select_busiest_traffic
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.explain import explain
+from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Pipeline, Tensor, Transformer, Zero
 from diamond.runtime.tasks.task import make_task
@@ -143,7 +144,7 @@ def test_blocks_that_do_not_divide_are_refused() -> None:
 
 def test_a_loss_that_reads_a_parameter_is_refused() -> None:
     scheme = piped(TERMS["gpipe"], 2, precision="fp32")
-    with pytest.raises(ValueError, match="D125 your loss reads `embed` of the model"):
+    with pytest.raises(LegalityError, match="D125 your loss reads `embed`"):
         make_task(scheme, Tokens(), loss=lambda model, batch: 0.0 * model.embed.sum())
 
 
