@@ -60,6 +60,7 @@ ROOMS = {
         "console",
         "data",
         "models",
+        "graphs",
         "sums",
         "reference",
         "tasks",

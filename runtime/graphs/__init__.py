@@ -1,0 +1,1 @@
+"""PyTorch models as graphs of ATen operators, which JAX runs without PyTorch."""

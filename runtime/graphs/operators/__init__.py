@@ -1,0 +1,1 @@
+"""ATen's operators in JAX. Importing the package fills the table."""
