@@ -1,0 +1,65 @@
+"""Layer, group and batch normalization."""
+
+import jax.numpy as jnp
+from jax import Array, lax
+
+from diamond.runtime.graphs.operators.draws import Sizes
+from diamond.runtime.graphs.operators.table import row
+
+Arrays = tuple[Array, ...]
+
+
+def _compute_moments(x: Array, dims: Sizes, axes: tuple[str, ...] = ()) -> Arrays:
+    """Returns mean and variance in two passes, which a large mean does not spoil."""
+    mean = lax.pmean(x.mean(dims, keepdims=True), axes)
+    # The deviations sum to zero, so the variance has no gradient through the mean.
+    squares = jnp.square(x - lax.stop_gradient(mean))
+    return mean, lax.pmean(squares.mean(dims, keepdims=True), axes)
+
+
+def _scale_and_shift(x: Array, weight: Array | None, bias: Array | None) -> Array:
+    x = x if weight is None else x * jnp.broadcast_to(weight, x.shape)
+    return x if bias is None else x + jnp.broadcast_to(bias, x.shape)
+
+
+@row("native_layer_norm")
+def _layer_norm(
+    x: Array, normalized_shape: Sizes, weight: Array, bias: Array, eps: float
+) -> Arrays:
+    mean, variance = _compute_moments(x, range(-len(normalized_shape), 0))
+    scale = lax.rsqrt(variance + eps)
+    return _scale_and_shift((x - mean) * scale, weight, bias), mean, scale
+
+
+@row("native_group_norm")
+def _group_norm(
+    x: Array, weight: Array | None, bias: Array | None,
+    N: int, C: int, HxW: int, group: int, eps: float,
+) -> Arrays:  # fmt: skip
+    groups = x.reshape(N, group, -1)
+    mean, variance = _compute_moments(groups, [2])
+    scale = lax.rsqrt(variance + eps)
+    y = _scale_and_shift(((groups - mean) * scale).reshape(N, C, HxW).mT, weight, bias)
+    return y.mT.reshape(x.shape), mean[..., 0], scale[..., 0]
+
+
+@row("_native_batch_norm_legit_functional", "_native_batch_norm_legit.no_stats")
+@row("_native_batch_norm_legit_no_training")
+def _batch_norm(
+    x: Array, weight: Array | None, bias: Array | None, momentum: float, eps: float,
+    axes: tuple[str, ...], training: bool = False,
+    running_mean: Array | float = 0.0, running_var: Array | float = 1.0,
+) -> Arrays:  # fmt: skip
+    x = jnp.moveaxis(x, 1, -1)
+    mean, variance = running = jnp.asarray(running_mean), jnp.asarray(running_var)
+    if training:
+        mean, variance = map(jnp.ravel, _compute_moments(x, range(x.ndim - 1), axes))
+        count = x.size // len(mean) * lax.axis_size(axes)
+        running = (
+            (1 - momentum) * running_mean + momentum * mean,
+            (1 - momentum) * running_var + momentum * variance * count / (count - 1),
+        )
+    scale = lax.rsqrt(variance + eps)
+    centered = x - jnp.broadcast_to(mean, x.shape)
+    y = _scale_and_shift(centered, scale if weight is None else scale * weight, bias)
+    return jnp.moveaxis(y, -1, 1), mean, scale, *lax.stop_gradient(running)
