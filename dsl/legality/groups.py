@@ -60,13 +60,15 @@ def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:
     """Checks the patterns against the paths of a built model's parameters."""
     if train.adapt is not None:
         layers = [x for x in map(find_adapted_layer, paths) if x is not None]
-        names = [x.removesuffix("/kernel") for x in paths if x.endswith("/kernel")]
+        names = [
+            x.rpartition("/")[0] for x in paths if x.endswith(("/kernel", "/weight"))
+        ]
         for position, pattern in enumerate(train.adapt.targets or ["*"]):
             if not any(is_target(layer, [pattern]) for layer in layers):
                 message = f'`targets` of `lora`: "{pattern}" matches no linear layer'
                 shown = format_names(names, similar_to=pattern) if names else "none"
                 where = ("train", "adapt", "targets", str(position))
-                advice = f"layers with a `kernel`: {shown}"
+                advice = f"layers with a `kernel` or a `weight`: {shown}"
                 yield Finding("D088", message, where, help=advice)
     for index, group in enumerate(train.groups):
         for position, pattern in enumerate(group.paths):

@@ -42,9 +42,19 @@ class PluginTerm(Term):
 
 
 class PluginModel(PluginTerm):
-    """A function `(..., rngs) -> module`, or the class of an nnx module."""
+    """A function or class that makes an nnx module from `rngs`, or a PyTorch one."""
 
     reserved_names: ClassVar = ("self", "rngs")
+
+    @property
+    def takes_rngs(self) -> bool:
+        """Whether it can make an nnx module."""
+        function: Any = self.function
+        if hasattr(function, "load_state_dict"):  # PyTorch's `__init__` takes anything.
+            return False
+        callee = function.__init__ if inspect.isclass(function) else function
+        known = inspect.signature(callee).parameters.values()
+        return any(x.name == "rngs" or x.kind is x.VAR_KEYWORD for x in known)
 
     def make_module(self, rngs: Any) -> Any:
         """Builds the nnx module, initialized from `rngs`."""

@@ -34,6 +34,7 @@ from diamond.runtime.storage.run_layout import (
 )
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.tasks.built_in import count_categories, find_experts
+from diamond.runtime.tasks.front_ends import convert_for_inference, make_plugin_model
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import extract_evaluations, is_saved, read_records
 from diamond.runtime.training.saved_weights import read_weights
@@ -156,7 +157,7 @@ def build_model(
             "`diamond.predict` in Python"
         )
     elif isinstance(config, PluginModel):
-        model = config.make_module
+        model = make_plugin_model(config, scheme.train.seed)
     elif isinstance(config, Transformer):
         vocab_size = len(tensors["embed"])
         experts = find_experts(scheme)
@@ -172,4 +173,5 @@ def build_model(
         model = make_module_factory(
             config, input_shape, len(tensors["head.bias"]), num_categories=count
         )
+    model = convert_for_inference(scheme, model, has_user_loss=run.has_user_loss)
     return functionalize(model), unflatten_mapping(tensors, sep=".")

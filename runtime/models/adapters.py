@@ -71,6 +71,22 @@ class Adapter(nnx.Module):
         return a, b
 
 
+class WeightAdapter(nnx.Module):
+    """The factors of PyTorch's `weight`, which gains `scale b a`, as in `peft`."""
+
+    def __init__(self, weight: Any, config: Lora, key: jax.Array) -> None:
+        self.scale = config.alpha / config.rank
+        rows, *columns = weight.shape
+        a = jnp.zeros((config.rank, *columns), jnp.float32)
+        b = jnp.zeros((rows, config.rank), jnp.float32)
+        # The factor that meets the inputs is the random one.
+        if weight.torch_role == "transposed":
+            b = jax.random.normal(key, b.shape, b.dtype) / math.sqrt(rows)
+        else:
+            a = jax.random.normal(key, a.shape, a.dtype) / math.sqrt(a[0].size)
+        self.a, self.b = nnx.Param(a), nnx.Param(b)
+
+
 def _find_input_dims(layer: Any) -> tuple[int, int]:
     """Returns the range of a kernel's input dims. Earlier dims stack matrices."""
     rank = layer.kernel.ndim
@@ -138,6 +154,12 @@ def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     if config is None:
         return module
     layers = _find_targets(module, config.targets)
+    for path, node in list(nnx.iter_graph(module)):
+        weight = vars(node).get("weight") if isinstance(node, nnx.Module) else None
+        name = "".join(f"{key}/" for key in path)
+        is_matrix = getattr(weight, "torch_role", "") in ("matrix", "transposed")
+        if is_matrix and is_target(name, config.targets or ["*"]):
+            node.adapter = WeightAdapter(weight, config, rngs.params())
     shapes = [(*x.kernel.shape[: _find_input_dims(x)[1]], config.rank) for x in layers]
     samples = sample_normal_by_keys(rngs.params(), shapes) if layers else []
     for layer, noise in zip(layers, samples, strict=True):
@@ -211,6 +233,8 @@ def merge_adapters(
         if name.endswith(".a"):
             kernel = name.removesuffix(f"{ADAPTER_KEY}.a") + "kernel"
             a, b = tensors[name], tensors[f"{name[:-1]}b"]
+            if kernel not in merged:  # A `WeightAdapter`.
+                kernel, a, b = kernel.removesuffix("kernel") + "weight", b, a
             merged[kernel] = _add_update(
                 merged[kernel], config.alpha / config.rank, a, b
             )

@@ -25,6 +25,7 @@ from diamond.compiler.step.task import BlockUse, Params
 from diamond.runtime.models.blocks import count_blocks
 from diamond.runtime.models.dim_names import read_dim_names
 from diamond.runtime.models.sharded_layers import (
+    PoolsVariables,
     adapt_tables,
     find_tables,
     widen_layers,
@@ -60,6 +61,7 @@ class FunctionalModule(NamedTuple):
         block_use: What the step may do with them. `route_blocks` finds that out.
         shard: Builds one device's part of the model. None if only XLA can shard it.
         has_experts: Whether it routes tokens, and adds a balance term to the loss.
+        frozen: The `/`-joined paths of parameters that the model itself has frozen.
     """
 
     init: Callable[[jax.Array], Params]
@@ -73,6 +75,7 @@ class FunctionalModule(NamedTuple):
     block_use: BlockUse = BlockUse()
     shard: Callable[[ModelAxes], Any] | None = None
     has_experts: bool = False
+    frozen: frozenset[str] = frozenset()
 
     def apply(self, params: Params, *inputs: Any) -> Any:
         """Calls the module in evaluation mode."""
@@ -206,6 +209,9 @@ def _split_module(module: nnx.Module) -> _SplitModule:
         if isinstance(node, nnx.BatchNorm)
         for name in ("mean", "var")
     ]
+    if isinstance(module, PoolsVariables):
+        statistics = nnx.to_flat_state(nnx.state(module, nnx.BatchStat))
+        statistic_paths += [path for path, _ in statistics]
     return _SplitModule(
         graph,
         params,
@@ -334,6 +340,11 @@ def _make_functional(
         variables=variable_fns if variables else None,
         tables=tuple("/".join(stringify_path(path)) for path in template.table_paths),
         num_blocks=template.num_blocks,
+        frozen=frozenset(
+            "/".join(stringify_path(path))
+            for path, variable in flat_params.items()
+            if variable.get_metadata().get("torch_frozen")
+        ),
     )
 
 

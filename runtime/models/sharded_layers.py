@@ -19,6 +19,12 @@ from diamond.compiler.parallelism.rows import RowSubset
 from diamond.runtime.models.example_keys import make_shared_key
 
 
+class PoolsVariables(nnx.Module):
+    """A module that itself keeps each `nnx.BatchStat` equal along `pooled_axes`."""
+
+    pooled_axes: tuple[str, ...]
+
+
 def adapt_layers(module: Any, statistics_axes: tuple[str, ...]) -> None:
     """Adapts, in place, the layers of a module that was rebuilt for one microbatch.
 
@@ -29,7 +35,9 @@ def adapt_layers(module: Any, statistics_axes: tuple[str, ...]) -> None:
     for _, layer in nnx.iter_graph(module):
         if isinstance(layer, nnx.MultiHeadAttention) and layer.deterministic is None:
             layer.deterministic = False  # Flax leaves the default to `module.train()`.
-        if isinstance(layer, nnx.BatchNorm):
+        if isinstance(layer, PoolsVariables):
+            layer.pooled_axes = statistics_axes
+        elif isinstance(layer, nnx.BatchNorm):
             layer.axis_name = statistics_axes or None  # type: ignore[assignment]
             if statistics_axes:
                 _override_call(layer, _PooledBatchNorm)

@@ -46,6 +46,9 @@ class ParamGroups:
         raise_findings(check_group_paths(train, list(self._shapes)))
         # By path, one group for a parameter, and one for each row of a stack.
         self._groups = {path: [find_group(train, path)] for path in self._shapes}
+        self._groups |= {path: [Group((), frozen=True)] for path in model.frozen}
+        if model.frozen and all(group.frozen for [group] in self._groups.values()):
+            raise ValueError("all parameters are frozen: set `requires_grad` on some")
         if num_stacked:
             rows = model.export(jax.tree.map(lambda _: np.arange(num_stacked), params))
             order = sorted(rows[BLOCKS], key=lambda i: jax.tree.leaves(rows[BLOCKS][i]))

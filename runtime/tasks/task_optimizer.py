@@ -45,7 +45,7 @@ def make_optimizer(
     """Returns a task's `optimizer` and `optimizer_traits`."""
     params = trace_init(model.init)
     groups = ParamGroups(train, model, num_stacked)
-    has_groups = bool(train.groups or train.adapt)
+    has_groups = bool(train.groups or train.adapt or model.frozen)
     calls = [group.optimizer for group in train.groups if group.optimizer]
     calls += [train.optimizer] if override is None else []
     joins_shards = any(call.name in JOINS_SHARDS for call in calls)

@@ -24,6 +24,7 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.decomposition import ReadBatch
+from diamond.runtime.tasks.front_ends import convert_for_training, make_plugin_model
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.random_draws import check_random_draws
 from diamond.runtime.tasks.task import make_task
@@ -59,12 +60,13 @@ class UserParts:
     forward: Forward | None = None
 
     def with_plugins(self, scheme: Scheme) -> "UserParts":
-        """Fills unset fields with the plugin model and loss that the scheme names."""
+        """Fills unset fields with the scheme's plugins, and converts PyTorch's."""
         model, loss = self.model, self.loss
         if model is None and isinstance(scheme.model, PluginModel):
-            model = scheme.model.make_module
+            model = make_plugin_model(scheme.model, scheme.train.seed)
         if loss is None and isinstance(scheme.train.loss, PluginLoss):
             loss = scheme.train.loss.compute
+        model, loss = convert_for_training(scheme, model, loss, self.optimizer)
         return replace(self, model=model, loss=loss)
 
     def make_task(
@@ -144,9 +146,10 @@ class UserParts:
         if self.model is not None:
             fields["model"] = inspect_module(self.model, describe_module)
         # A plugin loss is already recorded, with its arguments, as part of the scheme.
-        is_plugin = isinstance(getattr(self.loss, "__self__", None), PluginLoss)
-        if self.loss is not None and not is_plugin:
-            fields["train.loss"] = _describe_function(self.loss)
+        loss = getattr(self.loss, "torch_loss", self.loss)
+        is_plugin = isinstance(getattr(loss, "__self__", None), PluginLoss)
+        if loss is not None and not is_plugin:
+            fields["train.loss"] = _describe_function(loss)
         if self.optimizer is not None:
             params = task.abstract_params()
             state = jax.tree.structure(jax.eval_shape(task.optimizer.init, params))

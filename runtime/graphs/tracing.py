@@ -1,0 +1,318 @@
+"""Turns PyTorch code into a `Graph`, by way of `torch.export`. Needs the extra."""
+
+import contextlib
+import io
+import keyword
+import logging
+import re
+import traceback
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+
+from diamond.runtime.graphs.graph import (
+    Graph,
+    GraphModel,
+    Input,
+    Node,
+    Ref,
+    TensorSpec,
+    check_node,
+)
+from diamond.runtime.graphs.operators.table import find_row
+from diamond.runtime.graphs.torch_guards import guard_forward
+
+_DROPPED = ("device", "layout", "pin_memory", "memory_format", "non_blocking")
+_LIBRARIES = tuple(
+    f"{path}/" for path in (Path(torch.__file__).parent, Path(__file__).parent.parent)
+)
+# A batch size counts as free if the code takes the same branches for all of these.
+_BATCH_SIZES = (*range(2, 20), 32, 64, 100, 128, 256, 512, 1024)
+
+
+class TracingError(ValueError):
+    """Says why some code has no graph, and where."""
+
+
+def trace_model(
+    module: Any, function: Callable[..., Sequence[Any]], inputs: Sequence[Input]
+) -> GraphModel:
+    """Traces `function` for training and for evaluation, as `trace` does."""
+    modes = ("train", "eval")
+    graphs = {mode: trace(module, function, inputs, mode == "train") for mode in modes}
+    return GraphModel(type(module).__name__, describe_tensors(module), graphs)
+
+
+def describe_tensors(module: Any) -> dict[str, TensorSpec]:
+    """Describes a module's `state_dict`. A tied tensor goes by its first name."""
+    names: dict[Any, list[str]] = {}
+    for name, tensor in _list_tensors(module):
+        if torch.nn.parameter.is_lazy(tensor):
+            raise ValueError(f"`{name}` is lazy: call the module once beforehand")
+        names.setdefault(tensor, []).append(name)
+    specs = {}
+    for tensor, (name, *aliases) in names.items():
+        kind, role, value = "buffer", "", None
+        if not tensor.is_floating_point():
+            if tensor.requires_grad:
+                raise ValueError(f"`{name}` is complex: store it with `view_as_real`")
+            kind, value = "constant" if tensor.ndim else "buffer", _to_numpy(tensor)
+        elif isinstance(tensor, torch.nn.Parameter):
+            kind = "parameter" if tensor.requires_grad else "frozen"
+            path, _, last = name.rpartition(".")
+            role = _find_role(module.get_submodule(path)) if last == "weight" else ""
+        specs[name] = TensorSpec(tuple(tensor.shape), kind, role, tuple(aliases), value)
+    return specs
+
+
+def read_weights(module: Any) -> dict[str, NDArray[Any]]:
+    """Returns copies of the floats that `describe_tensors` names, at least in fp32."""
+    tensors, specs = dict(_list_tensors(module)), describe_tensors(module)
+    return {k: _to_numpy(tensors[k]) for k, x in specs.items() if x.value is None}
+
+
+def _list_tensors(module: Any) -> list[tuple[str, Any]]:
+    saved = module.state_dict().keys()
+    buffers = [x for x in module.named_buffers(remove_duplicate=False) if x[0] in saved]
+    return [*module.named_parameters(remove_duplicate=False), *buffers]
+
+
+def _find_role(layer: Any) -> str:
+    nn = torch.nn
+    if isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d):
+        return "matrix"
+    if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+        return "table"
+    return "transposed" if type(layer).__name__ == "Conv1D" else ""  # GPT-2's linear
+
+
+def _to_numpy(tensor: Any) -> Any:
+    is_narrow = tensor.is_floating_point() and tensor.dtype.itemsize < 4
+    return (tensor.float() if is_narrow else tensor).numpy(force=True).copy()
+
+
+def trace(
+    module: Any,
+    function: Callable[..., Sequence[Any]],
+    inputs: Sequence[Input],
+    is_training: bool,
+) -> Graph:
+    """Traces `function(*tensors) -> tensors`, which may use `module` in any way.
+
+    Args:
+        module: Its layers train in the modes that they are in. It is left unchanged.
+        function: The code to trace.
+        inputs: With sizes. The first is that of the batch, and is free if it can be.
+        is_training: False traces with all layers in evaluation mode.
+
+    Raises:
+        TracingError: If the code fails, or does what no graph can.
+    """
+    batch = next((x.shape[0] for x in inputs if x.shape), None) or 1
+    with _trace_quietly(module, is_training):
+        # PyTorch takes a size of 1 for a constant.
+        program = _export(module, function, inputs, batch, max(batch, 2))
+        if batch == 1 and not _is_batch_free(program):
+            program = _export(module, function, inputs, batch, 1)
+        table = torch.export.default_decompositions()
+        for op in list(table.keys()):
+            if find_row(_name_operator(op)):
+                del table[op]
+        is_free = _is_batch_free(program)
+        program = program.run_decompositions(table)
+    if is_free:
+        inputs = [
+            Input(x.dtype, (None, *x.shape[1:])) if x.shape[:1] == (batch,) else x
+            for x in inputs
+        ]
+    return _convert(program, module, inputs, None if is_free else batch)
+
+
+@contextlib.contextmanager
+def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
+    modes = {layer: layer.training for layer in module.modules()}
+    level = logging.root.manager.disable
+    logging.disable(logging.ERROR)  # A failure would print the graph so far, twice.
+    try:
+        if not is_training:
+            module.eval()
+        with (
+            warnings.catch_warnings(record=True) as caught,
+            contextlib.redirect_stderr(io.StringIO()),
+            torch.enable_grad(),
+        ):
+            warnings.simplefilter("ignore", FutureWarning)
+            warnings.simplefilter("ignore", DeprecationWarning)
+            # A recurrent layer caches its own weights in a list.
+            warnings.filterwarnings("ignore", ".*_flat_weights")
+            yield
+    except Exception as error:
+        reason = str(error).strip().partition("\n")[0]
+        if "DataDependent" in type(error).__name__:
+            reason = "it branches on a tensor's value or reads it: use `torch.where`"
+        place = _find_place("".join(traceback.format_tb(error.__traceback__)))
+        raise TracingError(f"PyTorch code has no graph {place}: {reason}") from error
+    finally:
+        logging.disable(level)
+        for layer, mode in modes.items():
+            layer.training = mode
+    for each in caught:
+        warnings.warn_explicit(each.message, each.category, each.filename, each.lineno)
+
+
+def _export(
+    module: Any, function: Any, inputs: Sequence[Input], batch: int, size: int
+) -> Any:
+    class Call(torch.nn.Module):  # type: ignore[misc]
+        def forward(self, tensors: list[Any]) -> Any:
+            with guard_forward(module):
+                return tuple(function(*tensors))
+
+    call = Call()
+    call.model = module
+    like = next(
+        (x for x in module.parameters() if x.is_floating_point()), torch.ones(1)
+    )
+    dtypes = {"float": like.dtype, "int": torch.int64, "complex": torch.complex64}
+    examples, dims = [], []
+    for name, shape in inputs:
+        has_batch = shape[:1] == (batch,)
+        dtype = dtypes.get(name) or getattr(torch, name)
+        sizes = (size, *shape[1:]) if has_batch else shape
+        examples.append(torch.zeros(sizes, dtype=dtype, device=like.device))
+        dims.append({0: torch.export.Dim.AUTO} if has_batch and size > 1 else None)
+    program = torch.export.export(call, (examples,), dynamic_shapes=(dims,))
+    names = zip(program.graph_signature.user_inputs, dims, strict=True)
+    values = {node.name: node.meta.get("val") for node in program.graph.nodes}
+    program.batch_sizes = [values[name].shape[0] for name, dim in names if dim]
+    return program
+
+
+def _is_batch_free(program: Any) -> bool:
+    sizes = program.batch_sizes
+    if not sizes or not all(map(_is_symbolic, sizes)):
+        return False
+    # The graph itself does not record a branch on the size.
+    guards = {guard.expr for guard in sizes[0].node.shape_env.guards}
+    return all(
+        guard.xreplace(dict.fromkeys(guard.free_symbols, size))
+        for guard in guards
+        for size in _BATCH_SIZES
+    )
+
+
+def _is_symbolic(size: Any) -> bool:
+    return isinstance(size, torch.SymInt) and bool(size.node.expr.free_symbols)
+
+
+def _convert(
+    program: Any, module: Any, inputs: Sequence[Input], fixed_batch: int | None
+) -> Graph:
+    specs, signature = describe_tensors(module), program.graph_signature
+    names = {f"model.{x}": k for k, spec in specs.items() for x in (k, *spec.aliases)}
+    refs = {name: Ref("input", i) for i, name in enumerate(signature.user_inputs)}
+    targets = {spec.arg.name: spec.target for spec in signature.input_specs}
+    constants: list[NDArray[Any]] = []
+    nodes: list[Node] = []
+    for node in _list_needed(program.graph):
+        if node.op == "call_function":
+            refs[node.name] = Ref("node", len(nodes))
+            nodes.append(_convert_node(node, refs, fixed_batch))
+        elif (target := targets.get(node.name)) in names:
+            refs[node.name] = Ref("tensor", names[target])
+        elif target is not None:
+            refs[node.name] = Ref("constant", len(constants))
+            constants.append(_to_numpy(program.constants[target]))
+    updates = {}
+    for spec in signature.output_specs:
+        if spec.kind.name in ("BUFFER_MUTATION", "PARAMETER_MUTATION"):
+            if spec.target not in names or specs[names[spec.target]].kind != "buffer":
+                raise TracingError(
+                    f"a call changes `{spec.target.removeprefix('model.')}`: only a "
+                    "persistent buffer of floats, or of one integer, may change"
+                )
+            updates[names[spec.target]] = refs[spec.arg.name]
+    outputs = [refs[name] for name in signature.user_outputs]
+    return Graph(inputs, constants, nodes, outputs, updates)
+
+
+def _list_needed(graph: Any) -> list[Any]:
+    """Omits assertions, and all else that no output depends on."""
+    needed = {graph.output_node()}
+    for node in reversed(graph.nodes):
+        if node in needed:
+            needed.update(node.all_input_nodes)
+    return [node for node in graph.nodes if node in needed]
+
+
+def _name_operator(target: Any) -> str:
+    if isinstance(target, torch._ops.OperatorBase):
+        return str(target).removeprefix("aten.")
+    return "getitem" if target.__name__ == "getitem" else f"size_{target.__name__}"
+
+
+def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> Node:
+    def convert(value: Any) -> Any:
+        if isinstance(value, list | tuple):
+            return [convert(x) for x in value]
+        if isinstance(value, torch.dtype):
+            name = str(value).removeprefix("torch.").replace("int64", "int")
+            name = "complex" if value.is_complex else name
+            return "float" if value.is_floating_point else name
+        return refs.get(value.name) if isinstance(value, torch.fx.Node) else value
+
+    op, args = (
+        _name_operator(node.target),
+        dict(zip(("x", "other"), node.args, strict=False)),
+    )
+    if isinstance(node.target, torch._ops.OpOverload):
+        args = {}
+        for i, formal in enumerate(node.target._schema.arguments):
+            name = "x" if formal.name in ("self", "input") else formal.name
+            default = formal.default_value
+            if name == "dtype" and default is not None:  # The number of `torch.long`.
+                default = torch.int64
+            x = node.args[i] if i < len(node.args) else node.kwargs.get(name, default)
+            if name not in _DROPPED and (name != "generator" or x is not None):
+                args[name + "_" * keyword.iskeyword(name)] = x
+    if op == "squeeze.dims":  # A device with one example must keep that dim.
+        sizes = args["x"].meta["val"].shape
+        args["dim"] = [
+            d for d in args["dim"] if not sizes or not _is_symbolic(sizes[d])
+        ]
+    place = _find_place(node.meta.get("stack_trace") or "")
+    values = {name: convert(x) for name, x in args.items()}
+    converted = Node(op, values, _find_batch_dim(node, fixed_batch), place)
+    try:
+        check_node(converted)
+    except ValueError as error:
+        advice = "compute it with other operators, on tensors of a fixed shape"
+        raise TracingError(f"{error}, {place}: {advice}") from None
+    return converted
+
+
+def _find_batch_dim(node: Any, fixed_batch: int | None) -> int | None:
+    value = node.meta.get("val")
+    first = value[0] if isinstance(value, list | tuple) and value else value
+    sizes = list(enumerate(getattr(first, "shape", ())))
+    if fixed_batch is None:
+        return next((dim for dim, size in sizes if _is_symbolic(size)), None)
+    if "instance_norm" in str(node.meta.get("torch_fn")):
+        return 1
+    dims = (d for d, size in sizes if _is_symbolic(size) or size % fixed_batch == 0)
+    return next(dims, None)
+
+
+def _find_place(stack: str) -> str:
+    """Returns the innermost line of a traceback that is neither PyTorch's nor ours."""
+    frames = re.findall(r'File "([^"]+)", line (\d+).*\n(?!\s*File ) *(.*)', stack)
+    standard = f"{Path(contextlib.__file__).parent}/"
+    for path, line, code in reversed(frames):
+        is_standard = path.startswith(standard) and "-packages/" not in path
+        if not is_standard and not path.startswith((*_LIBRARIES, "<")):
+            return f"at {path}:{line} (`{code}`)"
+    return "in one of PyTorch's own layers"

@@ -1,0 +1,283 @@
+"""A user's PyTorch module and loss, which are traced when Diamond first calls them.
+
+Each form of a call has its own graph: the mode, the tree of the arguments, the values
+of those that are no arrays, and the shapes but for the size of the batch.
+"""
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+import torch
+from flax import nnx
+
+from diamond.compiler.step.mean import Mean
+from diamond.runtime.console.user_warnings import warn_user
+from diamond.runtime.graphs import tracing
+from diamond.runtime.graphs.graph import (
+    Graph,
+    GraphModel,
+    Ref,
+    describe_array,
+    iter_refs,
+)
+from diamond.runtime.graphs.interpreter import run_graph
+from diamond.runtime.graphs.module import GraphModule
+from diamond.runtime.tasks.loss_probe import (
+    ModelCall,
+    ModelProbe,
+    UnsupportedLossError,
+    find_model_call,
+)
+
+
+@jax.tree_util.register_pytree_with_keys_class
+class Outputs(dict[str, Any]):
+    """A dataclass of outputs, such as those of `transformers`, and is read alike."""
+
+    def __missing__(self, key: Any) -> Any:
+        if isinstance(key, str):
+            raise KeyError(key)
+        return tuple(self.values())[key]
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self:
+            raise AttributeError(name)
+        return self[name]
+
+    def tree_flatten_with_keys(self) -> Any:
+        """Keeps the order, unlike a dict."""
+        return [(jax.tree_util.DictKey(k), x) for k, x in self.items()], tuple(self)
+
+    @classmethod
+    def tree_unflatten(cls, names: Any, values: Any) -> "Outputs":
+        """Inverts `tree_flatten_with_keys`."""
+        return cls(zip(names, values, strict=True))
+
+
+def _to_tree(value: Any) -> Any:
+    """Turns what JAX takes for a leaf into a tree. A cache of attention is dropped."""
+    if dataclasses.is_dataclass(value) or isinstance(value, Mapping):
+        fields = value if isinstance(value, Mapping) else vars(value)
+        return jax.tree.map(_to_tree, Outputs(fields))
+    return value if isinstance(value, torch.Tensor | int | float | str) else None
+
+
+class _Traces:
+    """The graphs of a function of trees, which may use `module`."""
+
+    def __init__(self, module: Any, function: Callable[..., Any]) -> None:
+        self._module, self._function = module, function
+        self._known: list[tuple[Any, Graph, Any]] = []
+
+    def run(self, owner: GraphModule | None, *args: Any) -> Any:
+        """Computes the function on JAX's arrays and the tensors of `owner`."""
+        leaves, treedef = jax.tree.flatten(args)
+        arrays: list[Any] = []
+        marks = [_mark(x, jax.Array | np.ndarray, arrays) for x in leaves]
+        form = treedef, marks, owner is not None and not owner.deterministic
+        found = (x for x in self._known if x[0] == form and x[1].accepts(arrays))
+        if not (known := next(found, None)):
+            known = form, *self._trace(treedef.unflatten(marks), arrays, form[2])
+            self._known.append(known)
+        _, graph, result = known
+        if owner is not None:
+            return _fill(result, owner.run_graph(graph, arrays))
+        pairs = zip(graph.outputs, run_graph(graph, arrays, {})[0], strict=True)
+        # `describe_call` knows the arrays of a batch by their identity.
+        outputs = [arrays[r.key] if r.kind == "input" else x for r, x in pairs]
+        return _fill(result, outputs)
+
+    def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
+        result = None
+
+        def call(*tensors: Any) -> list[Any]:
+            nonlocal result
+            outputs: list[Any] = []
+            tree = jax.tree.map(_to_tree, self._function(*_fill(args, tensors)))
+            result = jax.tree.map(lambda x: _mark(x, torch.Tensor, outputs), tree)
+            return outputs
+
+        inputs = [describe_array(x) for x in arrays]
+        return tracing.trace(self._module, call, inputs, is_training), result
+
+
+class _LossTraces(_Traces):
+    """Returns a sum divided by a count of the batch as the `Mean` that it is."""
+
+    def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
+        graph, result = super()._trace(args, arrays, is_training)
+        loss, *aux = result if type(result) is tuple else (result,)
+        batch = {Ref("input", x.key) for x in iter_refs(args[0])}
+        ratio = isinstance(loss, Ref) and _find_ratio(graph, loss.key, batch)
+        if not ratio:
+            return graph, result
+        marks: Any = (Ref("array", len(graph.outputs) + i) for i in range(2))
+        graph = dataclasses.replace(graph, outputs=[*graph.outputs, *ratio])
+        return graph, (Mean(*marks), *aux) if aux else Mean(*marks)
+
+
+def _find_ratio(graph: Graph, output: int, batch: set[Ref]) -> list[Ref]:
+    """Returns the two sums of a mean such as `cross_entropy` with `ignore_index`."""
+
+    def name(ref: Any) -> str:
+        if not isinstance(ref, Ref) or ref.kind != "node":
+            return ""
+        node = graph.nodes[ref.key]
+        return name(node.args["x"]) if node.op == "_to_copy.default" else node.op
+
+    quotient = graph.outputs[output]
+    if quotient.kind != "node" or graph.nodes[quotient.key].op != "div.Tensor":
+        return []
+    sums = list(graph.nodes[quotient.key].args.values())
+    if not all(name(ref).startswith("sum.") for ref in sums):
+        return []
+    read = {sums[1]}
+    for index, node in reversed(list(enumerate(graph.nodes))):
+        if Ref("node", index) in read and not node.op.startswith("sym_"):
+            read.update(iter_refs(node.args))
+    sources = {ref for ref in read if ref.kind in ("input", "tensor")}
+    return sums if sources and sources <= batch else []
+
+
+def _mark(value: Any, kind: Any, arrays: list[Any]) -> Any:
+    if not isinstance(value, kind):
+        return value
+    arrays.append(value)
+    return Ref("array", len(arrays) - 1)
+
+
+def _fill(tree: Any, arrays: Any) -> Any:
+    return jax.tree.map(lambda x: arrays[x.key] if isinstance(x, Ref) else x, tree)
+
+
+@dataclasses.dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class _LiveModel(GraphModel):
+    source: Any
+    traces: _Traces
+
+    def call(self, module: Any, args: Any, kwargs: Any) -> Any:
+        return self.traces.run(module, args, kwargs)
+
+
+def convert_module(
+    source: Any, seed: int, *, has_images: bool, wants_logits: bool
+) -> GraphModule:
+    """Returns an NNX module with copies of a PyTorch module's tensors.
+
+    Args:
+        source: The PyTorch module.
+        seed: That of its dropout.
+        has_images: Whether it is called with images whose channels come last.
+        wants_logits: Whether to return only `logits` of outputs that have them.
+    """
+    source = getattr(source, "_orig_mod", source)  # `torch.compile` wraps it.
+
+    def call(args: Any, kwargs: Any) -> Any:
+        if has_images:
+            args = args[0].permute(0, 3, 1, 2).contiguous(), *args[1:]
+        if wants_logits and len(args) == 1 and not kwargs:
+            return _compute_logits(source, *args)
+        return source(*args, **kwargs)
+
+    tensors, traces = tracing.describe_tensors(source), _Traces(source, call)
+    model = _LiveModel(type(source).__name__, tensors, source=source, traces=traces)
+    module = GraphModule(model, nnx.Rngs(seed), tracing.read_weights(source))
+    # For `describe_module`, so that a run does not resume with other layers.
+    module._layers = " ".join(type(x).__name__ for x in source.modules())  # type: ignore[attr-defined]
+    return module
+
+
+def _compute_logits(model: Any, x: Any) -> Any:
+    """Calls a model on `x`, which may be a dict of its arguments."""
+    names = inspect.signature(getattr(type(model), "forward", model)).parameters
+    is_named = isinstance(x, Mapping) and x.keys() <= names.keys()
+    outputs = model(**x) if is_named else model(x)
+    return getattr(outputs, "logits", outputs)
+
+
+def warn_of_mode(source: Any) -> None:
+    """Warns of a module that would train in evaluation mode, as a loaded one does."""
+    if not any(layer.training for layer in source.modules()):
+        warn_user(
+            f"`{type(source).__name__}` is in evaluation mode, so it trains without "
+            "dropout and with fixed batch statistics: pass `model.train()`"
+        )
+
+
+class TorchLoss:
+    """A loss of a `GraphModule`. It gets tensors, or JAX's arrays if it fails on those.
+
+    Attributes:
+        torch_loss: A function `(model, batch) -> loss`, or a criterion of `torch.nn`.
+    """
+
+    def __init__(self, loss: Any, *, has_images: bool) -> None:
+        self.torch_loss, self._has_images = loss, has_images
+        self._is_torch: bool | None = None
+        if isinstance(loss, torch.nn.Module):
+            if any(x.requires_grad for x in loss.parameters()):
+                raise ValueError("the loss has parameters: move them to the model")
+            self._is_torch = True
+        self._whole: _Traces | None = None
+        self._parts = _LossTraces(torch.nn.Module(), self._replay)
+
+    def __call__(self, model: Any, batch: Any) -> Any:
+        """Computes the loss on JAX's arrays."""
+        if self._has_images:
+            batch = {**batch, "x": batch["x"].transpose(0, 3, 1, 2)}
+        if self._is_torch is False:
+            return self.torch_loss(model, batch)
+        try:
+            value = self._run(model, batch)
+        except tracing.TracingError as error:
+            if isinstance(model, ModelProbe):
+                raise UnsupportedLossError("does more than call the model") from error
+            if self._is_torch:
+                raise
+            try:
+                value = self.torch_loss(model, batch)
+            except tracing.TracingError:
+                raise
+            except Exception as other:
+                reason = str(other).partition("\n")[0][:200]
+                message = f"{error}\n(read as JAX code, the loss fails too: {reason})"
+                raise ValueError(message) from error
+            self._is_torch = False
+        else:
+            self._is_torch = True
+        return value
+
+    def _run(self, model: Any, batch: Any) -> Any:
+        if isinstance(model, GraphModule) and isinstance(model.graph_model, _LiveModel):
+            source = model.graph_model.source
+            if self._whole is None:
+                self._whole = _LossTraces(source, lambda x: self._compute(source, x))
+            return self._whole.run(model, batch)
+        outputs: list[Any] = []
+        while isinstance(result := self._parts.run(None, batch, outputs), ModelCall):
+            outputs.append(model(*result.args, **result.kwargs))
+        return result
+
+    def _compute(self, model: Any, batch: Any) -> Any:
+        if isinstance(self.torch_loss, torch.nn.Module):
+            return self.torch_loss(_compute_logits(model, batch["x"]), batch["y"])
+        return self.torch_loss(model, batch)
+
+    def _replay(self, batch: Any, outputs: list[Any]) -> Any:
+        """Returns the loss, or its first call of the model that `outputs` lacks."""
+        left, values = list(outputs), []
+
+        def loss(probe: Any, batch: Any) -> None:
+            def model(*args: Any, **kwargs: Any) -> Any:
+                return left.pop(0) if left else probe(*args, **kwargs)
+
+            values.append(self._compute(model, batch))
+
+        try:
+            return find_model_call(loss, batch)
+        except UnsupportedLossError:  # It has ended without another call.
+            return values[0]

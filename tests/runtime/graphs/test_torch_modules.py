@@ -1,0 +1,216 @@
+"""A user's PyTorch module trains as it does in PyTorch, or is refused with its line."""
+
+import copy
+import random
+
+import jax
+import numpy as np
+import optax
+import pytest
+from flax.nnx.traversals import flatten_mapping
+
+import diamond
+from diamond.dsl.load import load_text
+
+torch = pytest.importorskip("torch", reason="needs torch")
+nn, F = torch.nn, torch.nn.functional
+pytestmark = pytest.mark.slow
+
+RNG = np.random.default_rng(0)
+BATCH = {"x": RNG.normal(size=(8, 6)).astype("float32"), "y": RNG.integers(3, size=8)}
+
+
+class Net(nn.Module):
+    def __init__(self, middle=lambda self, h: h, **parts):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.last, self.middle = nn.Linear(6, 6), nn.Linear(6, 3), middle
+        for name, part in parts.items():
+            setattr(self, name, part)
+
+    def forward(self, x):
+        return self.last(self.middle(self, self.first(x)).tanh())
+
+
+def scheme_of(size=2, train=""):
+    return load_text(
+        f"mesh {{ a = {size} }}\nreplicas over a {{ }}\n"
+        f"train {{ optimizer = sgd(lr = 0.5); steps = 3; {train} }}"
+    )[0]
+
+
+def train_here(model, loss=None, batch=BATCH, size=2):
+    program = diamond.compile(scheme_of(size), model, loss, batch=batch)
+    program.certify()
+    state = program.init(jax.random.key(0))
+    for _ in range(3):
+        state, _ = program.step(state, batch)
+    trees = program.params(state), state.variables
+    return {k: x for t in trees for k, x in flatten_mapping(t, sep=".").items()}
+
+
+def cross_entropy(model, batch):
+    return F.cross_entropy(model(batch["x"]), batch["y"])
+
+
+def assert_trains_alike(model, loss=None, theirs=cross_entropy, batch=BATCH):
+    found, model = train_here(model, loss, batch), copy.deepcopy(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    for _ in range(3):
+        optimizer.zero_grad()
+        theirs(model, {k: torch.tensor(x) for k, x in batch.items()}).backward()
+        optimizer.step()
+    for name, x in (*model.named_parameters(), *model.named_buffers()):
+        np.testing.assert_allclose(found[name], x.detach(), atol=1e-5, err_msg=name)
+
+
+def stop_gradients(self, h):
+    with torch.no_grad():
+        teacher = self.first(h).sin()
+    return h + teacher + h.detach().cos() + h.data**2
+
+
+def keep_average(self, h):
+    with torch.no_grad():
+        self.average.mul_(0.9).add_(h.mean(0))
+    return h
+
+
+def tie_and_freeze():
+    net = Net(lambda self, h: self.again(h), again=nn.Linear(6, 6))
+    net.again.weight = net.first.weight
+    net.last.weight.requires_grad_(False)
+    return net
+
+
+MODELS = {
+    "stopped gradients": lambda: Net(stop_gradients),
+    "tied and frozen": tie_and_freeze,
+    "norms": lambda: Net(
+        lambda s, h: s.fixed(s.batch(h)) + s.each(h.view(-1, 1, 6)).squeeze(),
+        batch=nn.BatchNorm1d(6),
+        fixed=nn.BatchNorm1d(6).eval(),
+        each=nn.InstanceNorm1d(1, affine=True),
+    ),
+    "own buffer": lambda: Net(keep_average, average=nn.Buffer(torch.ones(6))),
+    "fixed batch": lambda: Net(
+        lambda s, h: s.norm(torch.stack([x * 2 for x in h])), norm=nn.BatchNorm1d(6)
+    ),
+    "blocks": lambda: Net(
+        lambda s, h: torch.utils.checkpoint.checkpoint(
+            s.blocks, h, use_reentrant=False
+        ),
+        blocks=nn.Sequential(nn.Linear(6, 6), nn.ReLU()),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_two_devices_train_as_pytorch_does(name):
+    assert_trains_alike(MODELS[name]())
+
+
+def test_a_loss_in_pytorch_may_read_parts_and_parameters():
+    def loss(model, batch):
+        extra = model.first(batch["x"]).var(1).mean() + model.last.weight.abs().mean()
+        return cross_entropy(model, batch) + 0.1 * extra
+
+    assert_trains_alike(Net(), loss, loss)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_ignored_and_weighted_targets_count_over_the_whole_batch():
+    criterion = nn.CrossEntropyLoss(torch.tensor([1.0, 2, 5]))
+    batch = BATCH | {"y": np.array([-100, -100, -100, 0, 1, 2, 2, 1])}
+    assert_trains_alike(
+        Net(), criterion, lambda m, b: criterion(m(b["x"]), b["y"]), batch
+    )
+
+
+def test_a_loss_in_jax_takes_a_pytorch_module():
+    def loss(model, batch):
+        logits = model(batch["x"])
+        return optax.softmax_cross_entropy_with_integer_labels(
+            logits, batch["y"]
+        ).mean()
+
+    assert_trains_alike(Net(), loss)
+
+
+def test_dropout_does_not_depend_on_the_mesh_where_the_batch_comes_second():
+    net = Net(lambda s, h: F.dropout(h.T, 0.5, s.training).T[:, None].squeeze())
+    one, eight = (train_here(net, size=size)["first.weight"] for size in (1, 8))
+    np.testing.assert_allclose(one, eight, atol=1e-6)
+    assert np.abs(one - train_here(Net())["first.weight"]).max() > 0.01
+
+
+class Reversal(torch.autograd.Function):
+    forward = staticmethod(lambda context, x: x.clone())
+    backward = staticmethod(lambda context, x: -x)
+
+
+@pytest.mark.parametrize(
+    ("middle", "words"),
+    [
+        (lambda s, h: torch.special.airy_ai(h), "`special_airy_ai.default` is not"),
+        (lambda s, h: h if h.sum() > 0 else -h, "branches on a tensor's value"),
+        (lambda s, h: h + h[h > 0].mean(), "shape depends on"),
+        (lambda s, h: Reversal.apply(h), "`Reversal` has its own `backward`"),
+        (lambda s, h: h.register_hook(abs) and h, "backward hook"),
+    ],
+)
+def test_a_refusal_names_the_cause_and_the_line(middle, words):
+    with pytest.raises(ValueError, match=words) as caught:
+        diamond.compile(scheme_of(), Net(middle), batch=BATCH)
+    assert f"{__file__}:{middle.__code__.co_firstlineno}" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: Net().eval(), "evaluation mode"),
+        (lambda: Net(lambda s, h: h * random.random()), "repeat those numbers"),
+    ],
+)
+def test_what_would_train_otherwise_than_meant_is_said(make, words):
+    with pytest.warns(UserWarning, match=words):
+        diamond.compile(scheme_of(), make(), batch=BATCH)
+
+
+@pytest.mark.parametrize("loss", [None, cross_entropy])
+def test_a_run_evaluates_and_predicts_without_dropout(tmp_path, loss):
+    net = Net(lambda s, h: F.dropout(h, 0.5, s.training))
+    data = diamond.dataset(BATCH, batch=8, held_out=BATCH)
+    scheme = scheme_of(train="metrics = [f1]; adapt = lora(rank = 2)")
+    result = diamond.run(scheme, tmp_path / "r", model=net, loss=loss, data=data)
+    diamond.export(tmp_path / "r", tmp_path / "w.safetensors")
+    from safetensors.torch import load_file
+
+    trained = copy.deepcopy(net).eval()
+    trained.load_state_dict(load_file(tmp_path / "w.safetensors"))
+    assert (
+        torch.linalg.matrix_rank(trained.first.weight - net.first.weight, atol=1e-6)
+        == 2
+    )
+    logits = trained(torch.tensor(BATCH["x"])).detach()
+    expected = F.cross_entropy(logits, torch.tensor(BATCH["y"]))
+    assert result.evaluation["loss"] == pytest.approx(expected, rel=1e-5)
+    found = diamond.predict(tmp_path / "r", {"x": BATCH["x"]}, model=net)
+    if loss is None:
+        np.testing.assert_allclose(found["probabilities"], logits.softmax(1), atol=1e-5)
+    else:
+        np.testing.assert_allclose(found["predictions"], logits, atol=1e-5)
+    assert net.training
+
+
+def test_a_plugin_is_seeded_and_gets_images_with_their_channels_first(tmp_path):
+    @diamond.model
+    def torch_digits(width: int = 2):
+        layers = nn.Conv2d(1, width, 8), nn.Flatten(), nn.Linear(width, 10)
+        return nn.Sequential(*layers)
+
+    text = "model torch_digits { width = 4 }\ndata digits { }\ntrain { steps = 2 }"
+    runs = [diamond.run(load_text(text)[0], tmp_path / name) for name in "ab"]
+    assert runs[0].evaluation == runs[1].evaluation
+    found = diamond.predict(tmp_path / "a", np.zeros((3, 8, 8, 1)))
+    assert found["probabilities"].shape == (3, 10)
