@@ -2,6 +2,7 @@
 
 import math
 import operator
+from functools import partial
 from typing import Any
 
 import jax
@@ -23,7 +24,7 @@ def cast(x: Any, dtype: Any = None) -> Array:
 
 
 def promote(*operands: Any) -> list[Array]:
-    """Casts to one type. Within a kind, tensors outrank 0-dim ones, and those numbers."""
+    """Casts to one type. In a kind, tensors outrank 0-dim ones, and those numbers."""
 
     def rank(x: Any) -> tuple[int, int]:
         kind = {"b": 0, "i": 1, "u": 1, "c": 3}.get(jnp.result_type(x).kind, 2)
@@ -41,19 +42,12 @@ def choose(argument: str, value: Any, choices: dict[Any, Any]) -> Any:
     return choices[value]
 
 
-@row("abs")
-def absolute(x: Array) -> Array:
-    """Returns |x|, whose gradient at 0 is 0 where JAX's is 1."""
-    return jnp.abs(x) if jnp.iscomplexobj(x) else x * jnp.sign(x)
-
-
 @row("pow")
-def power(x: Any, exponent: Any) -> Array:
-    """Returns `x ** exponent`, with finite gradients at `0 ** 0`."""
+def _power(x: Any, exponent: Any) -> Array:
     x, y = promote(x, exponent)
     if isinstance(exponent, int | float) and exponent in range(9):
         return lax.integer_pow(x, int(exponent))
-    return jnp.power(jnp.where((x == 0) & (y == 0), 1, x), y)
+    return jnp.power(jnp.where((x == 0) & (y == 0), 1, x), y)  # no NaN in gradients
 
 
 @row("div")
@@ -79,72 +73,69 @@ def _elu(x: Array, alpha: float, scale: float, input_scale: float) -> Array:
     return scale * jnp.where(x > 0, x, negative)
 
 
-def _unary(function: Row) -> Row:
-    return lambda x: function(x)
+@row("hardtanh")
+def _hardtanh(x: Array, min_val: float, max_val: float) -> Array:
+    low, high = cast(min_val, x.dtype), cast(max_val, x.dtype)
+    return jnp.where(x <= low, low, jnp.where(x >= high, high, x))
 
 
-def _binary(function: Row) -> Row:
-    return lambda x, other: function(*promote(x, other))
+@row("binary_cross_entropy")
+def _cross_entropy(x: Array, target: Array, weight: Any, reduction: int) -> Any:
+    # PyTorch bounds the loss and its slope separately, where `x` is 0 or 1.
+    p = lax.stop_gradient(x)
+    loss = (target - 1) * jnp.log1p(-p).clip(-100) - target * jnp.log(p).clip(-100)
+    loss += (x - p) * (p - target) / (p * (1 - p)).clip(1e-12)
+    reduce = choose("reduction", reduction, {0: cast, 1: jnp.mean, 2: jnp.sum})
+    return reduce(loss if weight is None else loss * weight)
 
 
-def _scaled(function: Row) -> Row:
-    return lambda x, other, alpha: function(
-        *promote(x, other if alpha == 1 else other * alpha)
-    )
-
-
-def _on_sizes(function: Row) -> Row:
-    def compute(x: float, other: float | None = None) -> Any:
-        sizes = (x,) if other is None else (x, other)
-        # Python would repeat a list, or square an integer, until memory runs out.
-        if not all(isinstance(n, int | float) and abs(n) <= 2**63 for n in sizes):
-            raise ValueError("`x` and `other` must be numbers of at most 64 bits")
-        return function(*sizes)
-
-    return compute
+def _compute_size(function: Row, x: float, other: float | None = None) -> Any:
+    sizes = (x,) if other is None else (x, other)
+    # Python would repeat a list, or square an integer, until memory runs out.
+    if not all(isinstance(n, int | float) and abs(n) <= 2**63 for n in sizes):
+        raise ValueError("`x` and `other` must be numbers of at most 64 bits")
+    return function(*sizes)
 
 
 def _take(module: Any, names: str) -> dict[str, Row]:
     return {name: getattr(module, name) for name in names.split()}
 
 
-_UNARY: dict[str, Row] = {
-    **_take(jnp, "acos acosh asin asinh atan atanh cos cosh sin sinh tan tanh sqrt"),
-    **_take(jnp, "exp exp2 expm1 log log10 log1p log2 reciprocal ceil floor trunc"),
-    **_take(jnp, "bitwise_not logical_not isinf isnan sign"),
-    **_take(special, "erf erfc erfinv digamma"),
-    "lgamma": special.gammaln,
-    "neg": jnp.negative,
-    "relu": jax.nn.relu,
-    "sigmoid": special.expit,
-    "detach": lax.stop_gradient,
-}
-_BINARY = {
-    **_take(operator, "eq ne lt le gt ge mul"),
-    **_take(jnp, "atan2 fmod remainder maximum minimum logical_and logical_or"),
-    **_take(jnp, "logical_xor bitwise_and bitwise_or bitwise_xor"),
-}
-_SIZES: dict[str, Row] = {
-    **_take(operator, "add sub mul floordiv truediv mod neg eq ne lt le gt ge"),
-    **_take(math, "ceil floor trunc"),
-    "pow": lambda x, y: x**y if abs(y) < 64 else math.pow(x, y),
-    "sym_max": max,
-    "sym_min": min,
-    "sym_float": float,
-    "sym_int": int,
-    "sym_sqrt": math.sqrt,
-}
-OPERATORS.update({name: _unary(f) for name, f in _UNARY.items()})
-OPERATORS.update({name: _binary(f) for name, f in _BINARY.items()})
-OPERATORS.update({f"size_{name}": _on_sizes(f) for name, f in _SIZES.items()})
+_UNARY = _take(jnp, "acos acosh asin asinh atan atanh cos cosh sin sinh sinc tan tanh")
+_UNARY |= _take(jnp, "exp exp2 expm1 log log10 log1p log2 sqrt reciprocal ceil floor")
+_UNARY |= _take(jnp, "trunc sign bitwise_not logical_not isinf isnan")
+_UNARY |= _take(special, "erf erfc erfinv digamma") | _take(jax.nn, "relu mish")
+_UNARY |= {"neg": jnp.negative, "sigmoid": special.expit, "lgamma": special.gammaln}
+_UNARY |= {"detach": lax.stop_gradient, "_conj": jnp.conj}
+_BINARY = _take(operator, "eq ne lt le gt ge mul __lshift__ __rshift__")
+_BINARY |= _take(jnp, "atan2 fmod remainder maximum minimum logical_and logical_or")
+_BINARY |= _take(jnp, "logical_xor bitwise_and bitwise_or bitwise_xor")
+_SIZES = _take(operator, "add sub mul floordiv truediv mod neg eq ne lt le gt ge")
+_SIZES |= _take(math, "ceil floor trunc") | {"sym_sqrt": math.sqrt}
+_SIZES |= {"sym_max": max, "sym_min": min, "sym_float": float, "sym_int": int}
+_SIZES["pow"] = lambda x, y: x**y if abs(y) < 64 else math.pow(x, y)
+for _name, _function in _BINARY.items():
+    OPERATORS[_name] = partial(lambda f, x, other: f(*promote(x, other)), _function)
 OPERATORS |= {
-    "add": _scaled(jnp.add),
-    "sub": _scaled(jnp.subtract),
+    **{name: partial(lambda f, x: f(x), f) for name, f in _UNARY.items()},
+    **{f"size_{name}": partial(_compute_size, f) for name, f in _SIZES.items()},
+    "add": lambda x, other, alpha: jnp.add(
+        *promote(x, other if alpha == 1 else other * alpha)
+    ),
+    "sub": lambda x, other, alpha: jnp.subtract(*promote(x, other * alpha)),
+    # JAX's `abs` has the gradient 1 at 0, and PyTorch's has 0.
+    "abs": lambda x: jnp.abs(x) if jnp.iscomplexobj(x) else x * jnp.sign(x),
     "rsqrt": lambda x: lax.rsqrt(x * 1.0),
     "round": lambda x, decimals=0: jnp.round(x, decimals),
     "where.self": lambda condition, x, other: jnp.where(condition, *promote(x, other)),
     "leaky_relu": lambda x, negative_slope: jnp.where(x > 0, x, x * negative_slope),
-    "hardtanh": lambda x, min_val, max_val: jnp.where(
-        x <= min_val, min_val, jnp.where(x >= max_val, max_val, x)
-    ).astype(x.dtype),
+    "complex": lambda real, imag: real + 1j * imag,
+    "polar": lambda abs, angle: abs * jnp.exp(1j * angle),
+    # Decomposed, these get other gradients at their kinks, or NaN for a large `x`.
+    "hardsigmoid": lambda x: _hardtanh(x + 3, 0, 6) / 6,
+    "hardswish": lambda x: x * _hardtanh(x + 3, 0, 6) / 6,
+    "celu": lambda x, alpha: _elu(x, alpha, 1, 1 / alpha),
+    "softplus": lambda x, beta, threshold: jnp.where(
+        x * beta > threshold, x, jax.nn.softplus(x * beta) / beta
+    ),
 }

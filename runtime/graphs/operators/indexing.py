@@ -54,15 +54,16 @@ def _gather(x: Array, dim: int, index: Array, sparse_grad: bool = False) -> Arra
     return picked.reshape(index.shape)
 
 
-@row("index_select")
-def _index_select(x: Array, dim: int, index: Array) -> Array:
-    if not x.ndim:
-        return _gather(x, dim, index.reshape(()))
-    return x.at[_along(x, dim, index.ravel())].get(**_STRICT)
+@row("unfold")
+def _unfold(x: Array, dimension: int, size: int, step: int) -> Array:
+    start, offset = jnp.indices(((x.shape[dimension] - size) // step + 1, size))
+    windows = x[_along(x, dimension, start * step + offset)]
+    return jnp.moveaxis(windows, dimension % x.ndim + 1, -1)
 
 
 @row("as_strided")
 def _as_strided(x: Array, size: Any, stride: Any, storage_offset: Any) -> Array:
+    # Arrays have no strides, so `x` stands for a contiguous tensor with no offset.
     steps = zip(jnp.indices(size, sparse=True), stride, strict=True)
     index = cast(sum(i * step for i, step in steps) + (storage_offset or 0))
     return x.ravel().at[index].get(**_STRICT)
@@ -120,6 +121,9 @@ def _scatter(
 
 OPERATORS |= {
     "index": lambda x, indices: x.at[_subscript(indices)].get(mode="fill"),
+    "index_select": lambda x, dim, index: (
+        x.at[_along(x, dim, index.ravel())].get(**_STRICT) if x.ndim else _gather(x, dim, index.reshape(()))
+    ),
     "select": lambda x, dim, index: x[_along(x, dim, index)],
     "select_scatter": lambda x, src, dim, index: x.at[_along(x, dim, index)].set(
         cast(src, x.dtype)

@@ -1,18 +1,13 @@
-"""Operators along dims: reductions, scans, sorting and distances."""
+"""Reductions, scans, sorting, distances and Fourier transforms."""
 
-import math
 from functools import partial
 from typing import Any
 
 import jax.numpy as jnp
 from jax import Array
 
-from diamond.runtime.graphs.operators.elementwise import absolute, cast
+from diamond.runtime.graphs.operators.elementwise import cast, choose
 from diamond.runtime.graphs.operators.table import OPERATORS, Row, row
-
-
-def _widen(x: Array, dtype: Any) -> Array:
-    return cast(x, int if dtype is None and x.dtype.kind in "biu" else dtype)
 
 
 def _reduce(function: Row, x: Array, dim: Any = None, keepdim: bool = False) -> Any:
@@ -21,21 +16,20 @@ def _reduce(function: Row, x: Array, dim: Any = None, keepdim: bool = False) -> 
     return function(x, axis=dim if x.ndim else None, keepdims=keepdim)
 
 
-def _total(function: Row) -> Row:
-    return lambda x, dim=None, keepdim=False, dtype=None: _reduce(
-        partial(function, dtype=dtype), _widen(x, dtype), dim, keepdim
-    )
+def _total(f: Row, x: Any, dtype: Any, dim: Any = None, keepdim: bool = False) -> Any:
+    dtype = int if dtype is None and x.dtype.kind in "biu" else dtype
+    return _reduce(partial(f, dtype=dtype), cast(x, dtype), dim, keepdim)
 
 
-def _scan(function: Row, x: Array, dim: int, dtype: Any = None) -> Any:
-    return function(jnp.atleast_1d(_widen(x, dtype)), axis=dim).reshape(x.shape)
+def _scan(function: Row, x: Array, dim: int, dtype: Any) -> Any:
+    x = cast(x, int if dtype is None and x.dtype.kind in "biu" else dtype)
+    return function(x, axis=dim) if x.ndim else x
 
 
 def _pick(find: Row, x: Array, dim: int, keepdim: bool) -> tuple[Array, Array]:
     # The first of tied elements gets the whole gradient, which `amax` shares out.
     index = _reduce(find, x, dim, keepdim)
-    if x.ndim:
-        x = jnp.take_along_axis(x, find(x, dim, keepdims=True), dim)
+    x = jnp.take_along_axis(x, find(x, dim, keepdims=True), dim) if x.ndim else x
     return x.reshape(index.shape), index
 
 
@@ -49,24 +43,16 @@ def _any(x: Array, dim: Any = None, keepdim: bool = False) -> Array:
     return cast(found, x.dtype if x.dtype == jnp.uint8 else bool)
 
 
-@row("var")
-def _variance(
-    x: Array,
-    dim: Any = None,
-    correction: float | None = None,
-    keepdim: bool = False,
-    unbiased: bool = True,
-) -> Any:
-    ddof = int(unbiased) if correction is None else correction
+@row("var.correction")
+def _variance(x: Array, dim: Any, correction: Any, keepdim: bool) -> Any:
+    ddof = 1 if correction is None else correction
     return _reduce(partial(jnp.var, ddof=ddof), x, dim, keepdim)
 
 
 @row("linalg_vector_norm")
-def _norm(
-    x: Any, ord: float, dim: Any, keepdim: bool = False, dtype: Any = None
-) -> Any:
-    x = absolute(cast(x, dtype))
-    if math.isinf(ord):
+def _norm(x: Any, ord: Any, dim: Any, keepdim: bool = False, dtype: Any = None) -> Any:
+    x = OPERATORS["abs"](cast(x, dtype))
+    if abs(ord) == jnp.inf:
         return _reduce(jnp.max if ord > 0 else jnp.min, x, dim, keepdim)
     if ord == 0:
         return _reduce(jnp.sum, jnp.sign(x), dim, keepdim)
@@ -76,31 +62,43 @@ def _norm(
 
 @row("sort")
 def _sort(x: Array, dim: int, descending: bool, stable: Any = None) -> list[Array]:
-    if not x.ndim:
-        return [x, cast(0)]
-    index = jnp.argsort(x, dim, descending=descending)
-    return [jnp.take_along_axis(x, index, dim), index]
+    index = jnp.argsort(x, dim, descending=descending) if x.ndim else cast(0)
+    return [jnp.take_along_axis(x, index, dim) if x.ndim else x, index]
 
 
-@row("topk")
-def _top(x: Array, k: int, dim: int, largest: bool, sorted: bool) -> list[Array]:
-    return [jnp.split(y, [k], dim)[0] if x.ndim else y for y in _sort(x, dim, largest)]
+@row("_fft_c2c")
+def _fft(x: Array, dim: Any, normalization: int, forward: bool, f: Any = None) -> Any:
+    norms = ("backward", "ortho", "forward")[:: 1 if forward else -1]
+    norm = choose("normalization", normalization, dict(enumerate(norms)))
+    return (f or (jnp.fft.fftn if forward else jnp.fft.ifftn))(x, axes=dim, norm=norm)
+
+
+@row("_fft_c2r")
+def _real_ifft(x: Array, dim: Any, normalization: int, last_dim_size: int) -> Any:
+    sizes = [*(x.shape[d] for d in dim[:-1]), last_dim_size]
+    return _fft(x, dim, normalization, False, partial(jnp.fft.irfftn, s=sizes))
 
 
 OPERATORS |= {
-    "sum": _total(jnp.sum),
-    "prod": _total(jnp.prod),
-    "mean": _total(jnp.mean),
-    "amax": partial(_reduce, jnp.max),
-    "amin": partial(_reduce, jnp.min),
-    "max.default": partial(_reduce, jnp.max),
-    "min.default": partial(_reduce, jnp.min),
+    "sum": partial(_total, jnp.sum),
+    "prod": partial(_total, jnp.prod),
+    "mean": partial(_total, jnp.mean),
+    **dict.fromkeys(("amax", "max.default"), partial(_reduce, jnp.max)),
+    **dict.fromkeys(("amin", "min.default"), partial(_reduce, jnp.min)),
     "argmax": partial(_reduce, jnp.argmax),
     "argmin": partial(_reduce, jnp.argmin),
     "max.dim": partial(_pick, jnp.argmax),
     "min.dim": partial(_pick, jnp.argmin),
     "cumsum": partial(_scan, jnp.cumsum),
     "cumprod": partial(_scan, jnp.cumprod),
+    "topk": lambda x, k, dim, largest, sorted: [
+        jnp.split(y, [k], dim)[0] if x.ndim else y for y in _sort(x, dim, largest)
+    ],
+    "var.dim": lambda x, dim, unbiased, keepdim: _variance(x, dim, unbiased, keepdim),
+    "var_mean.correction": lambda x, dim, correction, keepdim: (
+        _variance(x, dim, correction, keepdim),
+        _reduce(jnp.mean, x, dim, keepdim),
+    ),
     "std.correction": lambda x, dim, correction, keepdim: _root(
         _variance(x, dim, correction, keepdim), 2
     ),
@@ -110,4 +108,7 @@ OPERATORS |= {
     "_pdist_forward": lambda x, p: _norm(x[:, None] - x, p, -1)[
         jnp.triu_indices(len(x), 1)
     ],
+    "_fft_r2c": lambda x, dim, normalization, onesided: _fft(
+        x, dim, normalization, True, jnp.fft.rfftn if onesided else None
+    ),
 }

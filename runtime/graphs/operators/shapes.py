@@ -22,12 +22,6 @@ def _arange(start: float, end: float, step: float, dtype: Any) -> Array:
     return cast(start + step * steps, dtype)
 
 
-@row("expand")
-def _expand(x: Array, size: list[int], implicit: bool) -> Array:
-    shape = [x.shape[d] if n == -1 else n for d, n in enumerate(size, -len(size))]
-    return jnp.broadcast_to(x, shape)
-
-
 @row("squeeze.dim", "squeeze.dims")
 def _squeeze(x: Array, dim: int | list[int]) -> Array:
     dims = [dim] if isinstance(dim, int) else dim
@@ -72,8 +66,14 @@ OPERATORS |= {
     ),
     "empty": lambda size, dtype: jnp.zeros(size, dtype),
     "empty_strided": lambda size, stride, dtype: jnp.zeros(size, dtype),
+    "empty_permuted": lambda size, physical_layout, dtype: jnp.zeros(size, dtype),
     "scalar_tensor": lambda s, dtype: cast(s, float if dtype is None else dtype),
     "view.default": lambda x, size: jnp.reshape(x, size),
+    "view_as_real": lambda x: jnp.stack([x.real, x.imag], -1),
+    "view_as_complex": lambda x: lax.complex(x[..., 0], x[..., 1]),
+    "expand": lambda x, size, implicit: jnp.broadcast_to(
+        x, [x.shape[d] if n == -1 else n for d, n in enumerate(size, -len(size))]
+    ),
     "permute": lambda x, dims: jnp.transpose(x, dims),
     "unsqueeze": lambda x, dim: jnp.expand_dims(x, dim),
     "flip": lambda x, dims: jnp.flip(x, dims) if x.ndim else x,
