@@ -89,6 +89,11 @@ def _cross_entropy(x: Array, target: Array, weight: Any, reduction: int) -> Any:
     return reduce(loss if weight is None else loss * weight)
 
 
+def _scale_other(function: Row, x: Any, other: Any, alpha: float) -> Any:
+    x, other = promote(x, other)
+    return function(x, other if alpha == 1 else other * alpha)
+
+
 def _compute_size(function: Row, x: float, other: float | None = None) -> Any:
     sizes = (x,) if other is None else (x, other)
     # Python would repeat a list, or square an integer, until memory runs out.
@@ -119,14 +124,12 @@ for _name, _function in _BINARY.items():
 OPERATORS |= {
     **{name: partial(lambda f, x: f(x), f) for name, f in _UNARY.items()},
     **{f"size_{name}": partial(_compute_size, f) for name, f in _SIZES.items()},
-    "add": lambda x, other, alpha: jnp.add(
-        *promote(x, other if alpha == 1 else other * alpha)
-    ),
-    "sub": lambda x, other, alpha: jnp.subtract(*promote(x, other * alpha)),
+    "add": partial(_scale_other, jnp.add),
+    "sub": partial(_scale_other, jnp.subtract),
     # JAX's `abs` has the gradient 1 at 0, and PyTorch's has 0.
     "abs": lambda x: jnp.abs(x) if jnp.iscomplexobj(x) else x * jnp.sign(x),
     "rsqrt": lambda x: lax.rsqrt(x * 1.0),
-    "round": lambda x, decimals=0: jnp.round(x, decimals),
+    "round": lambda x, decimals=0: jnp.round(x, min(decimals, 308)),
     "where.self": lambda condition, x, other: jnp.where(condition, *promote(x, other)),
     "leaky_relu": lambda x, negative_slope: jnp.where(x > 0, x, x * negative_slope),
     "complex": lambda real, imag: real + 1j * imag,
@@ -136,6 +139,6 @@ OPERATORS |= {
     "hardswish": lambda x: x * _hardtanh(x + 3, 0, 6) / 6,
     "celu": lambda x, alpha: _elu(x, alpha, 1, 1 / alpha),
     "softplus": lambda x, beta, threshold: jnp.where(
-        x * beta > threshold, x, jax.nn.softplus(x * beta) / beta
+        x * float(beta) > threshold, x, jax.nn.softplus(x * beta) / beta
     ),
 }

@@ -1,7 +1,7 @@
 """Operators that read and write at indices.
 
-A compiled program cannot raise, so an index out of range gives NaN, or the most
-negative integer: in the element that it reads, or in all of the tensor that it writes.
+A compiled program cannot raise, so an index out of range gives NaN, or the lowest
+signed integer: in the element that it reads, or in all of the tensor that it writes.
 """
 
 from typing import Any
@@ -98,7 +98,7 @@ def _scatter(
 ) -> Array:
     shape, at = x.shape, _coordinates(dim, index)
     x, index, src = jnp.atleast_1d(x, index, cast(src, x.dtype))
-    src = src[tuple(map(slice, index.shape))]
+    src = src[tuple(map(slice, index.shape[: src.ndim]))]
     methods = {"sum": "add", "mean": "add", "prod": "mul", "amax": "max", "amin": "min"}
     method = "set" if reduce is None else choose("reduce", reduce, methods)
     if not include_self:
@@ -122,7 +122,9 @@ def _scatter(
 OPERATORS |= {
     "index": lambda x, indices: x.at[_subscript(indices)].get(mode="fill"),
     "index_select": lambda x, dim, index: (
-        x.at[_along(x, dim, index.ravel())].get(**_STRICT) if x.ndim else _gather(x, dim, index.reshape(()))
+        x.at[_along(x, dim, index.ravel())].get(**_STRICT)
+        if x.ndim
+        else _gather(x, dim, index.reshape(()))
     ),
     "select": lambda x, dim, index: x[_along(x, dim, index)],
     "select_scatter": lambda x, src, dim, index: x.at[_along(x, dim, index)].set(

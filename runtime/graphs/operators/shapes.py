@@ -22,12 +22,6 @@ def _arange(start: float, end: float, step: float, dtype: Any) -> Array:
     return cast(start + step * steps, dtype)
 
 
-@row("squeeze.dim", "squeeze.dims")
-def _squeeze(x: Array, dim: int | list[int]) -> Array:
-    dims = [dim] if isinstance(dim, int) else dim
-    return jnp.squeeze(x, [d for d in dims if x.ndim and x.shape[d] == 1])
-
-
 @row("cat")
 def _concatenate(tensors: list[Array], dim: int) -> Array:
     # A tensor of shape (0,) joins any other, and counts only for the type.
@@ -75,6 +69,10 @@ OPERATORS |= {
         x, [x.shape[d] if n == -1 else n for d, n in enumerate(size, -len(size))]
     ),
     "permute": lambda x, dims: jnp.transpose(x, dims),
+    "squeeze.dim": lambda x, dim: OPERATORS["squeeze.dims"](x, [dim]),
+    "squeeze.dims": lambda x, dim: jnp.squeeze(
+        x, [d for d in dim if x.ndim and x.shape[d] == 1]
+    ),
     "unsqueeze": lambda x, dim: jnp.expand_dims(x, dim),
     "flip": lambda x, dims: jnp.flip(x, dims) if x.ndim else x,
     "repeat": lambda x, repeats: jnp.tile(x, repeats),

@@ -46,11 +46,13 @@ def to_torch(value):
 
 
 def assert_matches(name, *args, gradients=True, results=None, tol=1e-5, **kwargs):
-    """Runs both. `results` keeps only so many of the operator's first results."""
+    """Runs both. A number for `results` or `gradients` compares only the first ones."""
     torch, operator = import_torch(), find_operator(name)
+    row = find_row(operator.__name__)
     leaves, tree = jax.tree.flatten((args, kwargs))
     arrays = {i: x for i, x in enumerate(leaves) if isinstance(x, np.ndarray)}
-    floats = {i: x for i, x in arrays.items() if gradients and x.dtype.kind == "f"}
+    floats = {i: x for i, x in arrays.items() if x.dtype.kind == "f"}
+    floats = floats if gradients is True else dict(list(floats.items())[:gradients])
     tensors = [to_torch(x) for x in leaves]
     inputs = [tensors[i].requires_grad_() for i in floats]
     torch_args, torch_kwargs = tree.unflatten(tensors)
@@ -70,7 +72,7 @@ def assert_matches(name, *args, gradients=True, results=None, tol=1e-5, **kwargs
 
     def run(floats, arrays):
         values = dict(enumerate(leaves)) | arrays | floats
-        got = find_row(name)(**bind(operator, *tree.unflatten(values.values())))
+        got = row(**bind(operator, *tree.unflatten(values.values())))
         got = list(got if isinstance(got, tuple | list) else [got])[:results]
         assert [np.shape(y) for y in got] == [w.shape for w in weights], call
         return sum((y * w).sum().real for y, w in zip(got, weights, strict=True)), got
