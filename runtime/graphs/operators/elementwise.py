@@ -60,10 +60,12 @@ def _divide(x: Any, other: Any, rounding_mode: str | None = None) -> Any:
 
 @row("clamp")
 def _clamp(x: Array, min: Any, max: Any) -> Array:
-    for bound, exceeds in ((min, jnp.less), (max, jnp.greater)):
+    # As from PyTorch 2.14, `x` has no gradient at a number, and half of it at a tensor.
+    for bound, limit in ((min, jnp.maximum), (max, jnp.minimum)):
         if bound is not None:
-            x, bound = promote(x, bound)
-            x = jnp.where(exceeds(x, bound) | jnp.isnan(bound), bound, x)
+            x, edge = promote(x, bound)
+            x = limit(x, edge)
+            x = x if hasattr(bound, "ndim") else jnp.where(x == edge, edge, x)
     return x
 
 
@@ -71,12 +73,6 @@ def _clamp(x: Array, min: Any, max: Any) -> Array:
 def _elu(x: Array, alpha: float, scale: float, input_scale: float) -> Array:
     negative = alpha * jnp.expm1(jnp.where(x > 0, 0, x) * input_scale)
     return scale * jnp.where(x > 0, x, negative)
-
-
-@row("hardtanh")
-def _hardtanh(x: Array, min_val: float, max_val: float) -> Array:
-    low, high = cast(min_val, x.dtype), cast(max_val, x.dtype)
-    return jnp.where(x <= low, low, jnp.where(x >= high, high, x))
 
 
 @row("binary_cross_entropy")
@@ -114,7 +110,7 @@ _UNARY |= {"neg": jnp.negative, "sigmoid": special.expit, "lgamma": special.gamm
 _UNARY |= {"detach": lax.stop_gradient, "_conj": jnp.conj}
 _BINARY = _take(operator, "eq ne lt le gt ge mul __lshift__ __rshift__")
 _BINARY |= _take(jnp, "atan2 fmod remainder maximum minimum logical_and logical_or")
-_BINARY |= _take(jnp, "logical_xor bitwise_and bitwise_or bitwise_xor")
+_BINARY |= _take(jnp, "hypot logical_xor bitwise_and bitwise_or bitwise_xor")
 _SIZES = _take(operator, "add sub mul floordiv truediv mod neg eq ne lt le gt ge")
 _SIZES |= _take(math, "ceil floor trunc") | {"sym_sqrt": math.sqrt}
 _SIZES |= {"sym_max": max, "sym_min": min, "sym_float": float, "sym_int": int}
@@ -132,11 +128,12 @@ OPERATORS |= {
     "round": lambda x, decimals=0: jnp.round(x, min(decimals, 308)),
     "where.self": lambda condition, x, other: jnp.where(condition, *promote(x, other)),
     "leaky_relu": lambda x, negative_slope: jnp.where(x > 0, x, x * negative_slope),
+    "hardtanh": lambda x, min_val, max_val: _clamp(x, min_val, max_val).astype(x.dtype),
     "complex": lambda real, imag: real + 1j * imag,
     "polar": lambda abs, angle: abs * jnp.exp(1j * angle),
     # Decomposed, these get other gradients at their kinks, or NaN for a large `x`.
-    "hardsigmoid": lambda x: _hardtanh(x + 3, 0, 6) / 6,
-    "hardswish": lambda x: x * _hardtanh(x + 3, 0, 6) / 6,
+    "hardsigmoid": lambda x: _clamp(x + 3, 0, 6) / 6,
+    "hardswish": lambda x: x * _clamp(x + 3, 0, 6) / 6,
     "celu": lambda x, alpha: _elu(x, alpha, 1, 1 / alpha),
     "softplus": lambda x, beta, threshold: jnp.where(
         x * float(beta) > threshold, x, jax.nn.softplus(x * beta) / beta

@@ -61,12 +61,12 @@ def _unfold(x: Array, dimension: int, size: int, step: int) -> Array:
     return jnp.moveaxis(windows, dimension % x.ndim + 1, -1)
 
 
-@row("as_strided")
-def _as_strided(x: Array, size: Any, stride: Any, storage_offset: Any) -> Array:
+@row("as_strided", "as_strided_scatter")
+def _view(x: Any, size: Any, stride: Any, storage_offset: Any, src: Any = None) -> Any:
     # Arrays have no strides, so `x` stands for a contiguous tensor with no offset.
     steps = zip(jnp.indices(size, sparse=True), stride, strict=True)
-    index = cast(sum(i * step for i, step in steps) + (storage_offset or 0))
-    return x.ravel().at[index].get(**_STRICT)
+    at = x.ravel().at[cast(sum(i * step for i, step in steps) + (storage_offset or 0))]
+    return at.get(**_STRICT) if src is None else at.set(src).reshape(x.shape)
 
 
 @row("masked_scatter")

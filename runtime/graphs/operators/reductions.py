@@ -43,10 +43,11 @@ def _any(x: Array, dim: Any = None, keepdim: bool = False) -> Array:
     return cast(found, x.dtype if x.dtype == jnp.uint8 else bool)
 
 
-@row("var.correction")
-def _variance(x: Array, dim: Any, correction: Any, keepdim: bool) -> Any:
+def _spread(kind: str, x: Array, dim: Any, correction: Any, keepdim: bool) -> Any:
     ddof = 1 if correction is None else correction
-    return _reduce(partial(jnp.var, ddof=ddof), x, dim, keepdim)
+    y = _reduce(partial(jnp.var, ddof=ddof), x, dim, keepdim)
+    y = _root(y, 2) if "std" in kind else y
+    return (y, _reduce(jnp.mean, x, dim, keepdim)) if "mean" in kind else y
 
 
 @row("linalg_vector_norm")
@@ -94,14 +95,12 @@ OPERATORS |= {
     "topk": lambda x, k, dim, largest, sorted: [
         jnp.split(y, [k], dim)[0] if x.ndim else y for y in _sort(x, dim, largest)
     ],
-    "var.dim": lambda x, dim, unbiased, keepdim: _variance(x, dim, unbiased, keepdim),
-    "var_mean.correction": lambda x, dim, correction, keepdim: (
-        _variance(x, dim, correction, keepdim),
-        _reduce(jnp.mean, x, dim, keepdim),
+    "var.dim": lambda x, dim, unbiased, keepdim: _spread(
+        "var", x, dim, unbiased, keepdim
     ),
-    "std.correction": lambda x, dim, correction, keepdim: _root(
-        _variance(x, dim, correction, keepdim), 2
-    ),
+    **{f"{k}.correction": partial(_spread, k) for k in ("var", "var_mean")},
+    **{f"{k}.correction": partial(_spread, k) for k in ("std", "std_mean")},
+    "dist": lambda x, other, p: _norm(x - other, p, None),
     "_cdist_forward": lambda x1, x2, p, compute_mode: _norm(
         x1[..., None, :] - x2[..., None, :, :], p, -1
     ),
