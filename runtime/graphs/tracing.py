@@ -285,6 +285,10 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
             d for d in args["dim"] if not sizes or not _is_symbolic(sizes[d])
         ]
     place = _find_place(node.meta.get("stack_trace") or "")
+    if op.startswith("as_strided"):  # Its row knows nothing of PyTorch's memory.
+        base = args["x"].meta["val"]
+        if not base.is_contiguous() or base.storage_offset():
+            raise TracingError(f"`{op}` needs a contiguous copy, not a view, {place}")
     values = {name: convert(x) for name, x in args.items()}
     converted = Node(op, values, _find_batch_dim(node, fixed_batch), place)
     try:
