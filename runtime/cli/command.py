@@ -6,6 +6,7 @@ the imports of the others. A subcommand returns its exit code, or None for succe
 enters through `start.main`, which sets up SIGINT and then calls `main` below.
 """
 
+import keyword
 import sys
 from importlib import import_module
 
@@ -59,6 +60,7 @@ class LazyGroup(click.Group):
         "explain",
         "export",
         "fmt",
+        "import",
         "invite",
         "join",
         "launch",
@@ -85,6 +87,7 @@ class LazyGroup(click.Group):
         """Imports and returns a subcommand, or returns None for an unknown name."""
         if name not in self.PUBLIC_COMMANDS + self.INTERNAL_COMMANDS:
             return None
+        name += "_" * keyword.iskeyword(name)
         with freeze_imports():
             module = import_module(f"diamond.runtime.cli.{name}")
         command: click.Command = getattr(module, name)

@@ -1,0 +1,132 @@
+"""Writes the folder of `diamondc import`, once its graph agrees with PyTorch."""
+
+import contextlib
+import os
+import re
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from diamond.dsl.check.pretrained_files import find_missing_weights
+from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.failures import SetupError, as_data_error, format_reason
+from diamond.runtime.graphs.graph import describe_array
+from diamond.runtime.graphs.graph_file import format_model, parse_model
+from diamond.runtime.graphs.interpreter import run_graph
+from diamond.runtime.storage.files import rename
+from diamond.runtime.weights.hugging_face import (
+    ADAPTER_CONFIG,
+    format_json,
+    parse_json_without_code,
+)
+from diamond.runtime.weights.safetensors import (
+    READ_ERRORS,
+    SUFFIX,
+    read_metadata,
+    read_tensors,
+    write_tensors,
+)
+
+FILES_KEY = "imported_files"  # in the weights' metadata, which marks an import
+TOLERANCE = 1e-3  # of the largest logit: rounding stays far below, and a fault above
+READ_ENDINGS = (SUFFIX, ".json", ".txt", ".model", ".jinja")
+
+
+def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> str:
+    """Converts a model, and returns a `data` block for it. Raises `SetupError`."""
+    os.environ["HF_HUB_OFFLINE"] = os.environ["HF_HUB_DISABLE_PROGRESS_BARS"] = "1"
+    try:
+        target = to.resolve()
+        _check_folders(folder, target)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(".partial", dir=target.parent) as scratch:
+            view, new = Path(scratch, "source"), Path(scratch, "new")
+            _link_data_files(folder, view)
+            new.mkdir()
+            data = _convert(view, new, log, sizes)
+            _check_folders(folder, target)  # Minutes may have passed.
+            if target.exists():
+                rename(target, Path(scratch, "old"))
+            rename(new, target)
+    except ModuleNotFoundError as error:
+        advice = "install it with `pip install 'diamondc[import]'`"
+        raise SetupError(f"`import` needs {error.name}: {advice}") from error
+    except Exception as error:  # The libraries raise anything on a foreign folder.
+        reason = re.sub(r"/\S+\.partial/source", folder.name, format_reason(error))
+        raise SetupError(f"cannot import {folder} to {to}: {reason}") from error
+    return data
+
+
+def _check_folders(folder: Path, target: Path) -> None:
+    if not folder.exists() and re.fullmatch(r"(\w[\w.-]*/)?\w[\w.-]*", str(folder)):
+        raise ValueError(
+            "there is no such folder; a model of the hub is fetched with "
+            f"`hf download {folder} --local-dir {folder}`"
+        )
+    if (folder / ADAPTER_CONFIG).exists():
+        raise ValueError("it has an adapter: merge that with `merge_and_unload` first")
+    if problem := find_missing_weights(folder):
+        raise ValueError(f"it {problem}")
+    if not (folder / CONFIG).is_file():
+        raise ValueError(f"it has no `{CONFIG}`, which describes the architecture")
+    read_tensors(folder)  # Its errors name the file, and an index stays in its folder.
+    own = []
+    with contextlib.suppress(*READ_ERRORS):
+        own = read_metadata(target / SINGLE_FILE)[FILES_KEY].split()
+    if others := sorted({path.name for path in target.glob("*")}.difference(own)):
+        raise ValueError(f"no import wrote its `{others[0]}`: choose another `--to`")
+    if target in (Path.cwd(), folder.resolve()):
+        raise ValueError("that directory is in use: choose another `--to`")
+
+
+def _link_data_files(folder: Path, view: Path) -> None:
+    """Shows a library no pickle, no code, and no setting that would fetch any."""
+    view.mkdir()
+    for path in filter(Path.is_file, folder.iterdir()):
+        if path.name.endswith(CONFIG):
+            with as_data_error(f"{path} is corrupt", (ValueError,)):
+                settings = parse_json_without_code(path.read_bytes())
+            (view / path.name).write_bytes(format_json(settings))
+        elif path.suffix in READ_ENDINGS:
+            (view / path.name).symlink_to(path.resolve())
+
+
+def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
+    import torch
+
+    from diamond.runtime.graphs import tracing
+    from diamond.runtime.weights.library_models import load_model
+
+    torch.manual_seed(0)  # Sites that import for themselves get the same head.
+    model, preprocessing, (entry, call, x, data) = load_model(folder, to, log, **sizes)
+    if preprocessing["new"]:
+        log(f"initialized anew: {format_names(preprocessing['new'])}")
+    with torch.no_grad():
+        model.eval()
+        expected = call(torch.tensor(x)).numpy()
+    inputs = [describe_array(x[:2])]
+    traced = tracing.trace_model(model.train(), lambda x: [call(x)], inputs)
+    if not all(graph.accepts([x]) for graph in traced.graphs.values()):
+        raise ValueError("its code depends on the size of the batch")
+    preprocessing |= {"format": 1, "classes": expected.shape[-1], **entry}
+    (to / "preprocessing.json").write_bytes(format_json(preprocessing))
+    (to / "graph.json").write_bytes(format_model(traced))
+    names = " ".join(sorted([SINGLE_FILE, *(path.name for path in to.iterdir())]))
+    write_tensors(to / SINGLE_FILE, tracing.read_weights(model), {FILES_KEY: names})
+
+    stored, key = parse_model((to / "graph.json").read_bytes()), jax.random.key(0)
+    tensors = {k: spec.value for k, spec in stored.tensors.items()} | read_tensors(to)
+    run_graph.eval_shape(stored.graphs["train"], [x], tensors, key)
+    with jax.default_matmul_precision("highest"):
+        [logits], _ = run_graph(stored.graphs["eval"], [x], tensors, key)
+    difference = np.abs(np.asarray(logits) - expected).max()
+    finding = f"the graph's logits differ from PyTorch's by {difference:.1e}"
+    if not difference <= TOLERANCE * np.abs(expected).max():
+        raise ValueError(finding)
+    log(f"`{stored.name}` takes {stored.graphs['eval'].inputs[0]}, and {finding}")
+    return data

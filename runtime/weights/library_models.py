@@ -1,0 +1,183 @@
+"""Loads a model with `transformers` or timm, as a function of Diamond's `x`."""
+
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from PIL import Image
+
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
+from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.weights.pretrained_files import GENERATION_CONFIG
+
+NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
+LOCAL = {"local_files_only": True, "trust_remote_code": False}
+
+
+class Feed(NamedTuple):
+    """How a model gets its input."""
+
+    entry: dict[str, Any]  # of `preprocessing.json`
+    call: Callable[[Any], Any]  # from `x` to logits
+    x: Any  # three examples
+    data: str  # a block for the user's scheme
+
+
+def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, ...]:
+    """Returns a model, its description and its `Feed`. Saves its configs in `to`."""
+    config = json.loads((folder / CONFIG).read_bytes())
+    if config.get("quantization_config"):
+        raise ValueError("it is quantized: use the original weights")
+    library = "timm" if "architecture" in config else "transformers"
+    load = _load_timm if library == "timm" else _load_transformers
+    model, task, new, feed = load(folder, to, log, sizes)
+    if sizes.get(option := "size" if "text" in feed.entry else "length"):
+        raise ValueError(f"it takes {min(feed.entry)}s: omit `--{option}`")
+    return model, {"library": library, "task": task, "new": sorted(new)}, feed
+
+
+def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+    import timm
+
+    name, size = f"local-dir:{folder}", sizes.get("size")
+    model = timm.create_model(name, pretrained=True)
+    if size and model.pretrained_cfg.get("fixed_input_size"):
+        model = timm.create_model(name, pretrained=True, img_size=size)
+    loaded = set(model.state_dict(keep_vars=True).values())
+    if sizes.get("classes"):
+        model.reset_classifier(sizes["classes"])
+    elif not model.num_classes:
+        raise ValueError(NO_HEAD)
+    new = [name for name, x in model.named_parameters() if x not in loaded]
+    save_config = timm.models._hub.save_config_for_hf
+    save_config(model, to / CONFIG, data_config={"img_size": size})
+    data = json.loads((to / CONFIG).read_bytes())["pretrained_cfg"]
+    if data["crop_mode"] == "border":
+        raise ValueError(f'`crop_mode` is "border"{NOT_BUILT}: set it to "center"')
+    image = {key: data[key] for key in ("mean", "std", "interpolation")}
+    image["channels"], *image["size"] = data["input_size"]
+    height, width = (int(side / data["crop_pct"]) for side in image["size"])
+    keeps_ratio = data["crop_mode"] == "center" and height == width
+    image["resize"] = height if keeps_ratio else [height, width]
+    return model, "classification", new, _feed_images(model, image)
+
+
+def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+    import transformers as hf
+
+    hf.logging.set_verbosity_error()
+    config = hf.AutoConfig.from_pretrained(folder, **LOCAL)
+    kind, classes = type(config), sizes.get("classes")
+    has_head = re.search("(Sequence|Image)Classification", str(config.architectures))
+    has_images = kind in hf.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
+    is_encoder = kind in hf.MODEL_FOR_MASKED_LM_MAPPING or config.is_encoder_decoder
+    task, auto = "classification", hf.AutoModelForSequenceClassification
+    if has_images:
+        auto = hf.AutoModelForImageClassification
+    elif kind in hf.MODEL_FOR_CAUSAL_LM_MAPPING and not (
+        is_encoder or has_head or classes
+    ):
+        task, auto = "language", hf.AutoModelForCausalLM
+    elif kind not in hf.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
+        advice = "pass the module to `diamond.run`"
+        raise ValueError(f"the task of `{config.model_type}`{NOT_BUILT}: {advice}")
+    if classes:
+        config.num_labels, config.problem_type = classes, None
+    elif task != "language" and not has_head:
+        raise ValueError(NO_HEAD)
+    options = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
+    model, info = auto.from_pretrained(
+        folder, config=config, dtype="float32", **options
+    )
+    new = {*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])}
+    body = set(model.base_model.state_dict(keep_vars=True).values())
+    tensors = model.state_dict(keep_vars=True)
+    if lost := sorted(name for name in new if tensors[name] in body or not classes):
+        log(f"warning: the folder has no weights that fit {format_names(lost)}")
+    if classes:  # An old head of the same size stands for other classes.
+        name, head = [x for x in model.named_modules() if hasattr(x[1], "weight")][-1]
+        head.reset_parameters()
+        new |= dict(head.named_parameters(name)).keys()
+    if has_images:
+        processor = hf.AutoImageProcessor.from_pretrained(folder, **LOCAL)
+        feed = _feed_processor(model, processor, sizes.get("size"))
+    else:
+        processor = hf.AutoTokenizer.from_pretrained(folder, **LOCAL)
+        feed = _feed_tokens(model, processor, sizes.get("length"), task)
+    model.config.architectures = [type(model).__name__]
+    for part in (model.config, processor):
+        part.save_pretrained(to)
+    if task == "language" and (folder / GENERATION_CONFIG).exists():
+        (folder / GENERATION_CONFIG).rename(to / GENERATION_CONFIG)
+    model.config.get_text_config().use_cache = False
+    return model, task, new, feed
+
+
+def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> Feed:
+    config = model.config.get_text_config()
+    # Without its files, `transformers` makes up a tokenizer of special tokens.
+    if not tokenizer.is_fast or len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
+        raise ValueError("it has no `tokenizer.json`: save its tokenizer there")
+    if any(tokenizer("a").get("token_type_ids", ())):
+        raise ValueError(f"a text with several types of tokens{NOT_BUILT}")
+    most = min(
+        tokenizer.model_max_length, getattr(config, "max_position_embeddings", 1e9)
+    )
+    if (length := length or min(128, most)) > most:
+        raise ValueError(f"it takes at most {most:,} tokens: lower `--length`")
+    data = 'data text { files = "texts/*.txt" }'
+    if task != "language":  # A decoder classifies at the last token that is no padding.
+        tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+        config.pad_token_id, tokenizer.model_max_length = tokenizer.pad_token_id, length
+        data = 'data table { files = "texts.csv"; text = "text"; target = "label" }'
+    padding = tokenizer.pad_token_id or 0
+
+    def call(x: Any) -> Any:
+        ids, mask = x.where(x >= 0, padding), (x >= 0).long()
+        return model(input_ids=ids, attention_mask=mask).logits
+
+    x = np.random.default_rng(0).integers(tokenizer.vocab_size, size=(3, length))
+    x[1, length // 2 + 1 :] = -1
+    # On the right, padding leaves each token at the position that it has alone.
+    return Feed({"text": {"length": length, "side": "right"}}, call, x, data)
+
+
+def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
+    channels = getattr(model.config, "num_channels", 3)
+
+    def process(colour: str) -> Any:
+        image = Image.new("L" if channels == 1 else "RGB", (64, 64), colour)
+        return np.asarray(processor(image)["pixel_values"][0], float)
+
+    old = process("black").shape[-1]
+    for name in ("size", "crop_size"):
+        if size and (sides := getattr(processor, name, None)):
+            setattr(
+                processor, name, {k: n * size // old for k, n in dict(sides).items()}
+            )
+    # Processors spell their scaling in many ways, and two colours reveal it.
+    black, sides = process("black"), dict(processor.size)
+    std = 1 / (process("white") - black)[:, 0, 0]
+    resize = sides.get("shortest_edge") or [sides["height"], sides["width"]]
+    if share := getattr(processor, "crop_pct", None):  # ConvNeXt's rule
+        resize = int(resize / share) if resize < 384 else [resize, resize]
+    image = {"size": black.shape[1:], "channels": channels, "resize": resize}
+    image["mean"], image["std"] = np.round([-black[:, 0, 0] * std, std], 7).tolist()
+    image["interpolation"] = Image.Resampling(processor.resample).name.lower()
+    is_bgr = getattr(processor, "do_flip_channel_order", False)
+    return _feed_images(lambda x: model(x.flip(1) if is_bgr else x).logits, image)
+
+
+def _feed_images(model: Callable[[Any], Any], image: dict[str, Any]) -> Feed:
+    def call(x: Any) -> Any:
+        x = (x - torch.tensor(image["mean"])) / torch.tensor(image["std"])
+        return model(x.permute(0, 3, 1, 2).contiguous())
+
+    x = np.random.default_rng(0).random((3, *image["size"], image["channels"]), "f4")
+    return Feed({"image": image}, call, x, 'data images { files = "images" }')
