@@ -289,12 +289,17 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
         base = args["x"].meta["val"]
         if not base.is_contiguous() or base.storage_offset():
             raise TracingError(f"`{op}` needs a contiguous copy, not a view, {place}")
+    if node.meta.get("unbacked_bindings"):
+        raise TracingError(
+            f"a number or a shape depends on a tensor's values (`{op}`), {place}: keep "
+            "tensors instead of `item()`, and mask with `torch.where`"
+        )
     values = {name: convert(x) for name, x in args.items()}
     converted = Node(op, values, _find_batch_dim(node, fixed_batch), place)
     try:
         check_node(converted)
     except ValueError as error:
-        advice = "compute it with other operators, on tensors of a fixed shape"
+        advice = "compute it with other operators"
         raise TracingError(f"{error}, {place}: {advice}") from None
     return converted
 

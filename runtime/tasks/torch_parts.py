@@ -115,7 +115,7 @@ class _LossTraces(_Traces):
         ratio = isinstance(loss, Ref) and _find_ratio(graph, loss.key, batch)
         if not ratio:
             return graph, result
-        marks: Any = (Ref("array", len(graph.outputs) + i) for i in range(2))
+        marks: Any = [Ref("array", len(graph.outputs) + i) for i in range(2)]
         graph = dataclasses.replace(graph, outputs=[*graph.outputs, *ratio])
         return graph, (Mean(*marks), *aux) if aux else Mean(*marks)
 

@@ -46,7 +46,9 @@ def train_here(model, loss=None, batch=BATCH, size=2):
     for _ in range(3):
         state, _ = program.step(state, batch)
     trees = program.params(state), state.variables
-    return {k: x for t in trees for k, x in flatten_mapping(t, sep=".").items()}
+    return {
+        k: np.array(x) for t in trees for k, x in flatten_mapping(t, sep=".").items()
+    }
 
 
 def cross_entropy(model, batch):
@@ -160,6 +162,7 @@ class Reversal(torch.autograd.Function):
     ],
 )
 def test_a_refusal_names_the_cause_and_the_line(middle, words):
+    middle.__code__ = middle.__code__.replace(co_name="forward")  # PyTorch notes those.
     with pytest.raises(ValueError, match=words) as caught:
         diamond.compile(scheme_of(), Net(middle), batch=BATCH)
     assert f"{__file__}:{middle.__code__.co_firstlineno}" in str(caught.value)
@@ -189,12 +192,12 @@ def test_a_run_evaluates_and_predicts_without_dropout(tmp_path, loss):
     trained = copy.deepcopy(net).eval()
     trained.load_state_dict(load_file(tmp_path / "w.safetensors"))
     assert (
-        torch.linalg.matrix_rank(trained.first.weight - net.first.weight, atol=1e-6)
+        torch.linalg.matrix_rank(trained.first.weight - net.first.weight, rtol=1e-5)
         == 2
     )
     logits = trained(torch.tensor(BATCH["x"])).detach()
     expected = F.cross_entropy(logits, torch.tensor(BATCH["y"]))
-    assert result.evaluation["loss"] == pytest.approx(expected, rel=1e-5)
+    assert result.metrics["loss"] == pytest.approx(expected, rel=1e-5)
     found = diamond.predict(tmp_path / "r", {"x": BATCH["x"]}, model=net)
     if loss is None:
         np.testing.assert_allclose(found["probabilities"], logits.softmax(1), atol=1e-5)
@@ -211,6 +214,6 @@ def test_a_plugin_is_seeded_and_gets_images_with_their_channels_first(tmp_path):
 
     text = "model torch_digits { width = 4 }\ndata digits { }\ntrain { steps = 2 }"
     runs = [diamond.run(load_text(text)[0], tmp_path / name) for name in "ab"]
-    assert runs[0].evaluation == runs[1].evaluation
+    assert runs[0].metrics == runs[1].metrics
     found = diamond.predict(tmp_path / "a", np.zeros((3, 8, 8, 1)))
     assert found["probabilities"].shape == (3, 10)
