@@ -157,8 +157,23 @@ def _hold(scheme: Scheme, precision: str, task: TaskOf = _task_of) -> Count:
         pair = Pair(program_of(scheme, made), ReferenceEngine(scheme, made))
         pair.program.certify()
         if precision == "fp64":
+            if len(scheme.mesh) > 2 and _cancels(pair.engine, batch_at(0)):
+                batch_at = partial(_later_batch, batch_at)
             follow(pair, batch_at, steps=products.STEPS, tolerance=1e-10)
             return Count(0, 0)
         count = shadow(pair, batch_at, steps=products.STEPS, tolerance=1e-5)
         assert count.beyond <= MOST_BEYOND, (count, scheme)
         return count
+
+
+def _cancels(engine: ReferenceEngine, batch) -> bool:
+    """Whether the replicas' first steps cancel in a whole bias, leaving only rounding.
+
+    Adam moves each entry by its rate, and a bias begins at zero.
+    """
+    state, _ = engine.step(engine.init(jax.random.key(0)), batch)
+    return any(0 < abs(x).max() < 1e-8 for x in jax.tree.leaves(engine.params(state)))
+
+
+def _later_batch(batch_at, step: int):
+    return batch_at(products.STEPS + step)
