@@ -68,9 +68,9 @@ def _call_copy(call: BlockCall, graph: Any, arrays: dict[Path, Any], x: Tree) ->
     """Calls a rebuilt block, and also returns the variables that this changes."""
     block = nnx.merge(graph, unflatten_mapping(arrays))
     y = call(block, x)
-    changed, _, after = _split_block(block)
-    if changed != graph:
-        raise NoLoopError("a block sets an attribute when it is called")
+    changed, params, after = _split_block(block)
+    if changed != graph or any(a is not arrays[path] for path, a in params.items()):
+        raise NoLoopError("a block sets an attribute or a parameter when it is called")
     return y, {path: a for path, a in after.items() if a is not arrays[path]}
 
 

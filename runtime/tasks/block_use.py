@@ -83,8 +83,9 @@ def route_blocks(
         traced = _trace(lambda p, batch: loss(unrolled.merge(p), batch), *arguments)
     except (NoLoopError, jax.errors.UnexpectedTracerError) as error:
         raise ValueError(
-            "`remat` cannot recompute a block that stores an array in a list or an "
-            "attribute: return it, or keep it in an `nnx.Variable` of the constructor"
+            "`remat` cannot recompute a block that stores an array in a list, an "
+            "attribute or a parameter: return it, or keep it in an `nnx.Variable` of "
+            "the constructor"
         ) from error
     names = (equation.params.get("name") for equation in iter_equations(traced.jaxpr))
     if train.remat != "none" and BLOCK_INPUT not in names:

@@ -14,12 +14,15 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.parallelism.layers.block_loop import get_loop_settings
+from diamond.compiler.parallelism.layers.block_loop import (
+    configure_loop,
+    get_loop_settings,
+)
 from diamond.compiler.step.batch_tree import Template, name_nodes, unflatten_batch
 from diamond.compiler.step.mean import Mean, compute_quotient
 from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Params, Task
 from diamond.dsl.vocabulary.metrics import Metric
-from diamond.runtime.models.blocks import intercept_blocks
+from diamond.runtime.models.blocks import NoLoopError, intercept_blocks
 from diamond.runtime.tasks.loss_probe import compute_loss_from_outputs, find_model_call
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.metrics import (
@@ -51,16 +54,22 @@ def make_predict(
 ) -> Callable[[Params, Batch], dict[str, Any]]:
     """Returns the function `(params, batch) -> outputs` for each kind of `forwards`."""
 
-    def make_module(params: Params) -> Any:
+    def apply(forward: Forward, params: Params, batch: Batch) -> Any:
         assert task.module is not None
-        module = task.module(params)
-        is_cut = get_loop_settings().replace_blocks is not None
-        return intercept_blocks(module, "none", True) if is_cut else module
+        module, settings = task.module(params), get_loop_settings()
+        if settings.replace_blocks is None:
+            return forward(module, batch)
+        try:  # Only the loss has been probed.
+            with configure_loop(settings._replace(compares_blocks=True)):
+                return forward(intercept_blocks(module, "none", True), batch)
+        except NoLoopError as error:
+            problem = f"`forward` cannot call offloaded blocks, because {error}"
+            raise ValueError(f"{problem}: use `offload = optimizer`") from None
 
     def predict(params: Params, batch: Batch) -> dict[str, Any]:
         # Like `predict` and `load_model`, this does not round to bf16.
         batch = widen_to_fp64(batch) if precision == "fp64" else batch
-        return {key: fn(make_module(params), batch) for key, fn in forwards.items()}
+        return {key: apply(fn, params, batch) for key, fn in forwards.items()}
 
     return predict
 

@@ -359,3 +359,34 @@ def test_an_embedding_is_not_rounded_under_fp64():
         task.abstract_params(),
     )
     assert rows.dtype == np.float64
+
+
+class Clamping(Block):
+    def __call__(self, x, *args, **kwargs):
+        self.norm.scale[...] *= 0.5
+        return super().__call__(x, *args, **kwargs)
+
+
+def test_a_block_that_sets_its_parameter_is_not_recomputed():
+    parts = {"model": partial(Deep, block=Clamping)}
+    with pytest.raises(ValueError, match="or a parameter"):
+        own.make_own_task(scheme_of(parts, remat="block"), **parts)
+
+
+@pytest.mark.slow
+def test_offload_takes_a_forward_unless_its_blocks_differ(monkeypatch):
+    def forward(model, batch):
+        x = model.embed(batch["x"])
+        for index, block in enumerate(model.blocks):
+            x = block(x, gain=decay**index)
+        return x
+
+    metrics = {"size": lambda outputs, batch: outputs.std()}
+    parts = {"model": Deep, "loss": own.plain, "metrics": metrics, "forward": forward}
+    decay, scheme = 1.0, scheme_of(parts, offload="parameters")
+    assert_trains_as_written(own.compile_own(scheme, **parts), parts, monkeypatch)
+    decay = 0.5
+    with pytest.raises(ValueError, match=r"`forward`.*different arguments"):
+        own.train_briefly(
+            own.compile_own(scheme_of(parts, offload="parameters"), **parts)
+        )
