@@ -20,6 +20,7 @@ PLATFORM := $(shell uname -s)-$(shell uname -m)
 RUN = runs/demo-$(shell date +%Y%m%d-%H%M%S)
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 ADD_COMPILER := $(PIP) install --quiet --no-compile --no-deps -c .ci/compilers.lock --target
+WITH_TORCH = PYTHONPATH="$(CURDIR)/$<"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 
 .PHONY: demo compilers quick test test-share next-share test-all
@@ -37,14 +38,24 @@ quick: $(STAMP)
 test: $(STAMP)
 	$(PYTEST) -m "not slow"
 
-test-share: compilers
-	$(PYTEST) -m "slow and not unsteady" --share $(or $(SHARE),counter/24)
+test-share: $(VENV)/torch-2.13.0 compilers
+	$(WITH_TORCH) $(PYTEST) -m "slow and not unsteady" --share $(or $(SHARE),counter/24)
 
 next-share:
 	@count=$$(< .ci/share) && echo $$((count + 1)) > .ci/share
 
-test-all: compilers
-	$(PYTEST) $(if $(SHARE),--share $(SHARE))
+test-all: $(VENV)/torch-2.14.1 compilers
+	$(WITH_TORCH) $(PYTEST) $(if $(SHARE),--share $(SHARE))
+
+# PyTorch stays off the environment's path, so `make test` shows that nothing else needs
+# it. timm needs torchvision, whose wheel takes a CUDA build of 5 GB, so a share omits it.
+$(VENV)/torch-2.14.1: TIMM := timm
+$(VENV)/torch-%: .ci/torch.lock $(STAMP)
+	@echo "installing PyTorch and transformers into $@"
+	@rm -rf $@ $@.partial
+	@$(PIP) install --quiet --no-compile -c requirements.lock -c .ci/torch.lock \
+	  --target $@.partial torch==$* transformers peft $(TIMM)
+	@mv $@.partial $@
 
 # XLA's compilers for GPUs and TPUs, 1.3 GB. They stay off the environment's path, and
 # only the tests that need them load them. Elsewhere, those tests skip.

@@ -17,6 +17,7 @@ EXPECTED = (
     "needs torch",
     "needs transformers",
     "needs peft",
+    "needs timm",
     "needs Ray",
     "needs XLA's compilers",
     # What a machine may lack.
