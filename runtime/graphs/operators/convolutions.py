@@ -1,41 +1,102 @@
-"""Convolutions in one to three dims."""
+"""Convolutions. They move the channels last, and XLA cancels the moves in between."""
 
+from functools import partial
+from typing import NamedTuple
+
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
 from diamond.runtime.graphs.operators.draws import Sizes
+from diamond.runtime.graphs.operators.pools import expand_settings
 from diamond.runtime.graphs.operators.table import row
+
+_MAX_PATCHES = 1024  # at a time, so that they stay in the cache
+_MAX_SHIFTS = 49
+
+
+class _Window(NamedTuple):
+    stride: Sizes
+    pads: list[tuple[int, int]]
+    spread: Sizes  # the dilation of the input
+    dilation: Sizes
+    groups: int
 
 
 @row("convolution")
-def _convolve(
+def _convolution(
     x: Array, weight: Array, bias: Array | None, stride: Sizes, padding: Sizes,
     dilation: Sizes, transposed: bool, output_padding: Sizes, groups: int,
 ) -> Array:  # fmt: skip
-    rank = x.ndim - 2
-    step, low, gap, extra, spread = (
-        np.broadcast_to(a, rank) for a in (stride, padding, dilation, output_padding, 1)
-    )
-    high = low
+    settings = stride, padding, dilation, output_padding, [1]
+    stride, low, dilation, extra, spread = expand_settings(x.ndim - 2, *settings)
+    pads = [(p, p) for p in low]
     if transposed:
-        size = weight.shape[2:]
         weight = weight.reshape(groups, -1, *weight.shape[1:]).swapaxes(1, 2)
         weight = jnp.flip(lax.collapse(weight, 0, 2), range(2, x.ndim))
-        low = gap * np.subtract(size, 1) - low
-        high, step, spread = low + extra, spread, step
-    last = (0, rank + 1, *range(1, rank + 1))
+        dims = zip(weight.shape[2:], dilation, low, extra, strict=True)
+        pads = [(d * (k - 1) - p, d * (k - 1) - p + e) for k, d, p, e in dims]
+        stride, spread = spread, stride
+    window = _Window(stride, pads, spread, dilation, groups)
+    is_depthwise = weight.shape[:2] == (groups, 1) and weight[0].size <= _MAX_SHIFTS
+    on_cpu = partial(_add_shifts if is_depthwise else _convolve_on_cpu, window)
+    x, own = jnp.moveaxis(x, 1, -1), partial(_convolve, window)
+    y = lax.platform_dependent(x, weight, cpu=on_cpu, default=own)
+    return jnp.moveaxis(y if bias is None else y + bias, -1, 1)
+
+
+def _convolve(window: _Window, x: Array, weight: Array) -> Array:
+    last = (0, x.ndim - 1, *range(1, x.ndim - 1))
     dims = lax.ConvDimensionNumbers(last, tuple(range(x.ndim)), last)
-    y = lax.conv_general_dilated(
-        jnp.moveaxis(x, 1, -1),
-        weight,
-        step.tolist(),
-        np.c_[low, high].tolist(),
-        spread.tolist(),
-        gap.tolist(),
-        dims,
-        groups,
-    )
-    return jnp.moveaxis(
-        y if bias is None else y + jnp.broadcast_to(bias, y.shape), -1, 1
-    )
+    return lax.conv_general_dilated(x, weight, *window[:4], dims, window.groups)
+
+
+def _pad(window: _Window, x: Array) -> Array:
+    edges = [(*p, s - 1) for p, s in zip(window.pads, window.spread, strict=True)]
+    wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
+    return lax.pad(wide, wide.dtype.type(0), [(0, 0, 0), *edges, (0, 0, 0)])
+
+
+def _add_shifts(window: _Window, x: Array, weight: Array) -> Array:
+    """Convolves each channel alone, several times faster than XLA does on a CPU."""
+    padded, y = _pad(window, x), jnp.zeros((), x.dtype)
+    for tap in np.ndindex(weight.shape[2:]):
+        dims = zip(tap, weight.shape[2:], window.dilation, window.stride, strict=True)
+        part = [slice(t * d, (t + 1 - k) * d or None, s) for t, k, d, s in dims]
+        y += padded[:, *part] * weight[:, 0, *tap]
+    return y.astype(x.dtype)
+
+
+def _pull_back(
+    window: _Window, saved: tuple[Array, ...], dy: Array
+) -> tuple[Array, ...]:
+    """Multiplies patches for the weight's gradient, in half of XLA's time on a CPU."""
+    dx, _ = jax.vjp(partial(_convolve, window), *saved)[1](dy)
+    x, weight = _pad(window, saved[0]), saved[1]
+
+    def locate(sizes: Sizes, steps: Sizes) -> Array:
+        grid = [i * s for i, s in zip(jnp.indices(sizes), (1, *steps), strict=True)]
+        return jnp.ravel_multi_index(grid, x.shape[:-1], "clip").ravel()
+
+    def add(total: Array, part: tuple[Array, Array]) -> tuple[Array, None]:
+        at = (part[0][:, None] + taps[::run]).ravel() * x.shape[-1]
+        patches = jax.vmap(lambda i: lax.dynamic_slice(flat, [i], [run * x.shape[-1]]))(
+            at
+        )
+        patches = patches.reshape(size, len(taps), window.groups, -1)
+        return total + jnp.einsum("pgo,ptgi->goti", part[1], patches), None
+
+    starts = locate(dy.shape[:-1], window.stride)
+    taps = locate((1, *weight.shape[2:]), window.dilation)
+    run = weight.shape[-1] if window.dilation[-1] == 1 else 1  # Taps that lie together.
+    size = next(n for n in range(_MAX_PATCHES, 0, -1) if len(starts) % n == 0)
+    flat, dy = lax.optimization_barrier((x.ravel(), dy))
+    dy = dy.reshape(-1, size, window.groups, len(weight) // window.groups)
+    total = jnp.zeros((*dy.shape[2:], len(taps), weight.shape[1]), x.dtype)
+    total, _ = lax.scan(add, total, (starts.reshape(-1, size), dy))
+    return dx, lax.optimization_barrier(total.mT.reshape(weight.shape).astype(dx.dtype))
+
+
+_convolve_on_cpu = jax.custom_vjp(_convolve, nondiff_argnums=[0])
+_convolve_on_cpu.defvjp(lambda *args: (_convolve(*args), args[1:]), _pull_back)

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 import jax.numpy as jnp
-from jax import Array, random
+from jax import Array, lax, random
 
 from diamond.runtime.graphs.operators.table import row
 
@@ -16,6 +16,8 @@ Draw = Callable[[Callable[..., Array], Sizes], Array]
 @row("native_dropout")
 def drop_out(x: Array, p: float, train: bool | None, draw: Draw) -> tuple[Array, Array]:
     """Returns `x` after dropout, and which elements were kept."""
+    if not 0 <= p <= 1:
+        raise ValueError(f"`p` is {p}, which is no probability")
     if train is False or p == 0:
         return x, jnp.ones(x.shape, bool)
     is_kept = _rand(x.shape, jnp.float32, draw) >= p
@@ -45,8 +47,7 @@ def _randint_like(x: Array, high: int, dtype: Any, draw: Draw, low: int = 0) -> 
 
 @row("bernoulli")
 def _bernoulli(x: Array, draw: Draw, p: Array | float | None = None) -> Array:
-    chance = jnp.broadcast_to(x if p is None else p, x.shape)
-    return (_rand(x.shape, jnp.float32, draw) < chance).astype(x.dtype)
+    return (_rand(x.shape, "float32", draw) < (x if p is None else p)).astype(x.dtype)
 
 
 @row("uniform")
@@ -54,21 +55,19 @@ def _uniform(x: Array, from_: float, to: float, draw: Draw) -> Array:
     return from_ + (to - from_) * _rand(x.shape, x.dtype, draw)
 
 
-@row("normal")
+@row("normal", "normal_functional")
 def _normal(
-    mean: Any, std: Any, draw: Draw, size: Sizes = (), dtype: Any = None
+    mean: Any, std: Any, draw: Draw, size: Sizes = (), dtype: Any = None, x: Any = 0.0
 ) -> Any:
-    mean, std, _ = jnp.broadcast_arrays(mean, std, jnp.empty(size))
-    return mean + std * _randn(
-        mean.shape, dtype or jnp.result_type(mean, std, 0.0), draw
-    )
+    like = jnp.zeros(size, dtype or jnp.float32) + x + mean + std
+    return lax.stop_gradient(mean + std * _randn(like.shape, like.dtype, draw))
+
+
+@row("randperm")
+def _randperm(n: int, dtype: Any, draw: Draw) -> Array:
+    return draw(random.bits, (n,)).argsort().astype(dtype or int)
 
 
 row("rand_like")(lambda x, dtype, draw: _rand(x.shape, dtype or x.dtype, draw))
 row("randn_like")(lambda x, dtype, draw: _randn(x.shape, dtype or x.dtype, draw))
-row("normal_functional")(
-    lambda x, mean, std, draw: _normal(mean, std, draw, x.shape, x.dtype)
-)
-row("randperm")(
-    lambda n, dtype, draw: draw(random.bits, (n,)).argsort().astype(dtype or int)
-)
+row("exponential")(lambda x, lambd, draw: -jnp.log(_uniform(x, 1e-30, 1, draw)) / lambd)

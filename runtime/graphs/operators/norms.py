@@ -1,5 +1,6 @@
 """Layer, group and batch normalization."""
 
+import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
@@ -12,14 +13,12 @@ Arrays = tuple[Array, ...]
 def _compute_moments(x: Array, dims: Sizes, axes: tuple[str, ...] = ()) -> Arrays:
     """Returns mean and variance in two passes, which a large mean does not spoil."""
     mean = lax.pmean(x.mean(dims, keepdims=True), axes)
-    # The deviations sum to zero, so the variance has no gradient through the mean.
-    squares = jnp.square(x - lax.stop_gradient(mean))
-    return mean, lax.pmean(squares.mean(dims, keepdims=True), axes)
+    return mean, lax.pmean(jnp.square(x - mean).mean(dims, keepdims=True), axes)
 
 
 def _scale_and_shift(x: Array, weight: Array | None, bias: Array | None) -> Array:
-    x = x if weight is None else x * jnp.broadcast_to(weight, x.shape)
-    return x if bias is None else x + jnp.broadcast_to(bias, x.shape)
+    x = x if weight is None else x * weight
+    return x if bias is None else x + bias
 
 
 @row("native_layer_norm")
@@ -28,7 +27,9 @@ def _layer_norm(
 ) -> Arrays:
     mean, variance = _compute_moments(x, range(-len(normalized_shape), 0))
     scale = lax.rsqrt(variance + eps)
-    return _scale_and_shift((x - mean) * scale, weight, bias), mean, scale
+    return _scale_and_shift((x - mean) * scale, weight, bias), *lax.stop_gradient(
+        (mean, scale)
+    )
 
 
 @row("native_group_norm")
@@ -55,11 +56,12 @@ def _batch_norm(
     if training:
         mean, variance = map(jnp.ravel, _compute_moments(x, range(x.ndim - 1), axes))
         count = x.size // len(mean) * lax.axis_size(axes)
-        running = (
-            (1 - momentum) * running_mean + momentum * mean,
-            (1 - momentum) * running_var + momentum * variance * count / (count - 1),
+        if count == 1:
+            raise ValueError("a channel has only one value: train on a larger batch")
+        news = mean, variance * (count / (count - 1))
+        running = jax.tree.map(
+            lambda a, b: (1 - momentum) * a + momentum * b, running, news
         )
     scale = lax.rsqrt(variance + eps)
-    centered = x - jnp.broadcast_to(mean, x.shape)
-    y = _scale_and_shift(centered, scale if weight is None else scale * weight, bias)
-    return jnp.moveaxis(y, -1, 1), mean, scale, *lax.stop_gradient(running)
+    y = _scale_and_shift(x - mean, scale if weight is None else scale * weight, bias)
+    return jnp.moveaxis(y, -1, 1), *lax.stop_gradient((mean, scale, *running))

@@ -1,6 +1,7 @@
-"""Pooling. Windows are separable, so each row works on one dim after another."""
+"""Maximum and average pooling, with fixed and with adaptive windows."""
 
 import math
+from collections.abc import Callable
 from functools import partial
 
 import jax.numpy as jnp
@@ -11,40 +12,52 @@ from diamond.runtime.graphs.operators.draws import Sizes
 from diamond.runtime.graphs.operators.table import row
 
 
-def _slide(shape: Sizes, ceil_mode: bool, *settings: Sizes) -> list[Array]:
-    """Returns, for each dim, the positions in each window as `[windows, kernel]`."""
-    windows = []
-    for size, kernel, stride, pad, gap in np.broadcast(shape, *settings):
-        room = size + 2 * pad - gap * (kernel - 1) - 1
-        last = min(room + stride - 1, size + pad - 1) if ceil_mode else room
-        starts = lax.iota(int, last // stride + 1) * int(stride) - int(pad)
-        windows.append(starts[:, None] + lax.iota(int, kernel)[None] * int(gap))
-    return windows
+def expand_settings(rank: int, *settings: Sizes) -> list[Sizes]:
+    """Returns each setting with an integer for each dim. One may stand for all."""
+    return [[int(n) for n in np.broadcast_to(x, rank)] for x in settings]
+
+
+def _slide(
+    x: Array, rank: int, ceil_mode: bool, *settings: Sizes
+) -> tuple[list[Array], Callable[..., Array]]:
+    """Returns each dim's positions, `[windows, kernel]`, and their `reduce_window`."""
+    kernel, stride, _, _ = lists = expand_settings(rank, *settings)
+    windows, ones, pads = [], [1] * (x.ndim - rank), [(0, 0)] * (x.ndim - rank)
+    for size, width, step, pad, gap in zip(x.shape[-rank:], *lists, strict=True):
+        room = size + 2 * pad - gap * (width - 1) - 1
+        last = min(room + step - 1, size + pad - 1) if ceil_mode else room
+        starts = lax.iota(int, last // step + 1) * step - pad
+        windows.append(starts[:, None] + lax.iota(int, width) * gap)
+        pads.append((pad, pad + max(last - room, 0)))
+    window = [*ones, *kernel], [*ones, *stride], pads
+    return windows, lambda start, combine: lax.reduce_window(x, start, combine, *window)
 
 
 def _adapt(size: int, count: int) -> Array:
-    """Returns the positions in `count` windows that cover `size`, padded with -1."""
+    """Returns the positions in `count` windows that cover `size`, padded with it."""
     edges = lax.iota(int, count + 1)[:, None] * size
     width = (size - math.gcd(size, count) - 1) // count + 2
-    positions = edges[:-1] // count + lax.iota(int, width)[None]
-    return jnp.where(positions * count < edges[1:], positions, -1)
-
-
-def _take(x: Array, positions: Array, dim: int, fill: float) -> Array:
-    positions = jnp.where(positions < 0, x.shape[dim], positions)
-    return jnp.take(x, positions, dim, fill_value=fill)
+    positions = edges[:-1] // count + lax.iota(int, width)
+    return jnp.where(positions * count < edges[1:], positions, size)
 
 
 def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, Array]:
-    flat = lax.collapse(x, x.ndim - len(windows))
-    indices = lax.broadcasted_iota(int, flat.shape, flat.ndim - 1).reshape(x.shape)
-    for dim in range(-1, -1 - len(windows), -1):
-        x = _take(x, windows[dim], dim, -math.inf)
-        indices = _take(indices, windows[dim], dim, 0)
-        first = x.argmax(dim, keepdims=True)
-        is_first = lax.broadcasted_iota(int, x.shape, x.ndim + dim) == first
-        x, indices = x.sum(dim, where=is_first), indices.sum(dim, where=is_first)
-    return x, indices
+    """Returns each window's first maximum, which takes the gradient, and its index."""
+    rank, at = len(windows), jnp.zeros((1, 1), int)
+    for size, window in zip(x.shape[-rank:], windows, strict=True):
+        # Padding stands for the window's first element, which changes no maximum.
+        first = window.min(1, keepdims=True, where=window >= 0, initial=size)
+        inside = jnp.where((window >= 0) & (window < size), window, first)
+        at = lax.collapse(
+            lax.collapse(at[:, None, :, None] * size + inside[:, None], 2), 0, 2
+        )
+    pixels = jnp.moveaxis(x, -rank - 1, -1)
+    pixels = pixels.reshape(-1, math.prod(x.shape[-rank:]), pixels.shape[-1])
+    indices = jnp.take_along_axis(at[None], pixels[:, at].argmax(2), 2, mode="clip")
+    y = jnp.take_along_axis(pixels, indices, 1, mode="clip")
+    shape = (*x.shape[: -rank - 1], *map(len, windows), -1)
+    y, indices = (jnp.moveaxis(a.reshape(shape), -1, -rank - 1) for a in (y, indices))
+    return y, indices
 
 
 def _max_pool(
@@ -52,7 +65,13 @@ def _max_pool(
     dilation: Sizes, ceil_mode: bool,
 ) -> tuple[Array, Array]:  # fmt: skip
     settings = kernel_size, stride or kernel_size, padding, dilation
-    return _find_maxima(x, _slide(x.shape[-rank:], ceil_mode, *settings))
+    windows, reduce = _slide(x, rank, ceil_mode, *settings)
+    y, indices = _find_maxima(x, windows)
+    if max(dilation) > 1 or x.dtype.kind != "f":
+        return y, indices
+    # XLA's own pooling suits accelerators, and takes four times as long on a CPU.
+    own = partial(reduce, -math.inf, lax.max)
+    return lax.platform_dependent(cpu=lambda: y, default=own), indices
 
 
 def _avg_pool(
@@ -60,13 +79,12 @@ def _avg_pool(
     ceil_mode: bool, count_include_pad: bool, divisor_override: int | None,
 ) -> Array:  # fmt: skip
     settings = kernel_size, stride or kernel_size, padding, [1]
-    for dim, at in enumerate(_slide(x.shape[-rank:], ceil_mode, *settings), -rank):
-        pad = int(np.broadcast_to(padding, rank)[dim]) * count_include_pad
-        counts = ((at >= -pad) & (at < x.shape[dim] + pad)).sum(1, x.dtype)
-        x = _take(x, at, dim, 0).sum(dim)
-        if not divisor_override:
-            x /= lax.broadcast_in_dim(counts, x.shape, [x.ndim + dim])
-    return x / (divisor_override or 1)
+    windows, reduce = _slide(x, rank, ceil_mode, *settings)
+    counts = jnp.ones((), x.dtype)
+    for size, at in zip(x.shape[-rank:], windows, strict=True):
+        pad = -at[0, 0] if count_include_pad else 0
+        counts = counts[..., None] * ((at >= -pad) & (at < size + pad)).sum(1)
+    return reduce(0.0, lax.add) / (divisor_override or counts)
 
 
 for _rank in (2, 3):
@@ -81,8 +99,8 @@ def _adaptive_max_pool(x: Array, output_size: Sizes) -> tuple[Array, Array]:
 
 @row("_adaptive_avg_pool2d", "_adaptive_avg_pool3d")
 def _adaptive_avg_pool(x: Array, output_size: Sizes) -> Array:
-    for dim, count in enumerate(output_size, -len(output_size)):
-        at = _adapt(x.shape[dim], count)
-        x = _take(x, at, dim, 0).sum(dim)
-        x /= lax.broadcast_in_dim((at >= 0).sum(1, x.dtype), x.shape, [x.ndim + dim])
+    for count in output_size:  # Each turn moves the dim that it pools to the end.
+        x = jnp.moveaxis(x, -len(output_size), -1)
+        at = _adapt(x.shape[-1], count)
+        x = x[..., at].mean(-1, where=at < x.shape[-1])
     return x

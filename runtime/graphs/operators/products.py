@@ -1,16 +1,20 @@
 """Matrix products, attention, embeddings and the activations between them."""
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
-from jax import Array, lax
+from jax import Array, lax, nn
 
 from diamond.runtime.graphs.operators.draws import Draw, drop_out
 from diamond.runtime.graphs.operators.table import row
 
 row("mm.default", "bmm.default")(lambda x, mat2: x @ mat2)
-row("silu")(lambda x: jax.nn.silu(x))
-row("_softmax")(lambda x, dim, half_to_float: jax.nn.softmax(x, dim))
-row("_log_softmax")(lambda x, dim, half_to_float: jax.nn.log_softmax(x, dim))
+row("silu")(lambda x: nn.silu(x))
+row("_softmax")(lambda x, dim, half_to_float: nn.softmax(x, dim if x.ndim else ()))
+row("_log_softmax")(
+    lambda x, dim, half_to_float: nn.log_softmax(x, dim if x.ndim else ())
+)
 
 
 @row("addmm.default")
@@ -23,16 +27,16 @@ def apply_linear(x: Array, weight: Array, bias: Array | None = None) -> Array:
     """Multiplies by a weight in PyTorch's layout, `[out, in]`."""
     y = jnp.inner(x.reshape(-1, x.shape[-1]), weight)
     y = y.reshape(x.shape[:-1] + weight.shape[:-1])
-    return y if bias is None else y + jnp.broadcast_to(bias, y.shape)
+    return y if bias is None else y + bias
 
 
 @row("gelu")
 def _gelu(x: Array, approximate: str) -> Array:
-    if approximate not in ("none", "tanh"):
+    if approximate == "tanh":  # XLA's sigmoid has the more accurate tails.
+        return x * nn.sigmoid((8 / jnp.pi) ** 0.5 * (x + 0.044715 * x**3))
+    if approximate != "none":
         raise ValueError(f"`approximate` is {approximate!r}, not 'none' or 'tanh'")
-    return (
-        jax.nn.gelu(x) if approximate == "tanh" else x / 2 * (1 + lax.erf(x / 2**0.5))
-    )
+    return x / 2 * (1 + lax.erf(x * 0.5**0.5))
 
 
 @row("scaled_dot_product_attention")
@@ -50,11 +54,11 @@ def _attend(
     if is_causal:
         scores = jnp.where(jnp.tri(*scores.shape[-2:], dtype=bool), scores, -jnp.inf)
     if attn_mask is not None:
-        mask = jnp.broadcast_to(attn_mask, scores.shape)
-        scores += jnp.where(mask, 0, -jnp.inf) if mask.dtype == bool else mask
+        is_bool = attn_mask.dtype == bool
+        scores += jnp.where(attn_mask, 0, -jnp.inf) if is_bool else attn_mask
     # A query that may see no key gives zeros, and so does its gradient.
     is_blind = scores.max(-1, keepdims=True) == -jnp.inf
-    weights = jnp.where(is_blind, 0, jax.nn.softmax(jnp.where(is_blind, 0, scores)))
+    weights = jnp.where(is_blind, 0, nn.softmax(jnp.where(is_blind, 0, scores)))
     return drop_out(weights, dropout_p, True, draw)[0].astype(value.dtype) @ value
 
 
@@ -67,3 +71,28 @@ def _embed(
         raise ValueError("`scale_grad_by_freq` is not built yet")
     rows = weight.at[indices].get(mode="fill", wrap_negative_indices=False)
     return jnp.where((indices == padding_idx)[..., None], lax.stop_gradient(rows), rows)
+
+
+@row("_embedding_bag", "_embedding_bag_forward_only")
+def _embed_bags(
+    weight: Array, indices: Array, offsets: Array, scale_grad_by_freq: bool, mode: int,
+    sparse: bool, per_sample_weights: Any, include_last_offset: bool, padding_idx: int,
+) -> tuple[Array]:  # fmt: skip
+    """Omits the results that only PyTorch's own gradient reads."""
+    rows = _embed(weight, indices, padding_idx, scale_grad_by_freq, sparse)
+    rows *= 1 if per_sample_weights is None else per_sample_weights[:, None]
+    at, count = jnp.arange(len(indices)), len(offsets) - include_last_offset
+    bags = jnp.where(
+        indices == padding_idx, count, jnp.searchsorted(offsets, at, "right") - 1
+    )
+    if mode == 1:  # The mean.
+        rows /= jnp.bincount(bags, length=count + 1)[bags, None]
+    elif mode == 2:  # The first maximum.
+        is_less = rows < jax.ops.segment_max(rows, bags, count)[bags]
+        first = jax.ops.segment_min(
+            jnp.where(is_less, len(at), at[:, None]), bags, count
+        )
+        rows *= first[bags] == at[:, None]
+    elif mode != 0:
+        raise ValueError(f"`mode` is {mode!r}, not 0, 1 or 2")
+    return (jax.ops.segment_sum(rows, bags, count),)
