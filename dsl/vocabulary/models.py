@@ -10,6 +10,7 @@ from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.imported import Imported as Imported
 from diamond.dsl.vocabulary.parallelism import MAX_ROWS
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.sums import SumsModel
@@ -216,4 +217,6 @@ class Lora(Term):
     )
 
 
-Model = Mlp | ConvNet | ResNet | Transformer | Clicks | PluginModel | SumsModel
+# These bring their own module, of which the rules know nothing.
+OwnModel = PluginModel | Imported
+Model = Mlp | ConvNet | ResNet | Transformer | Clicks | OwnModel | SumsModel

@@ -23,10 +23,10 @@ from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.constraints import find_name_violation
 from diamond.dsl.vocabulary.data import Data
 from diamond.dsl.vocabulary.hardware import MEASURED, Hardware, Hosts, Price
-from diamond.dsl.vocabulary.models import Model
+from diamond.dsl.vocabulary.models import Model, OwnModel
 from diamond.dsl.vocabulary.parallelism import Strategy
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
-from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss, PluginModel
+from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.redundancy import Redundancy
 from diamond.dsl.vocabulary.training import Distill, Train
@@ -223,7 +223,7 @@ def drop_plugins(scheme: Scheme) -> Scheme:
         >>> drop_plugins(Scheme("tiny")) == Scheme("tiny")
         True
     """
-    if isinstance(scheme.model, PluginModel):
+    if isinstance(scheme.model, OwnModel):
         scheme = replace(scheme, model=None)
     is_split = isinstance(getattr(scheme.data, "partition", None), Term)
     if isinstance(scheme.data, PluginData) and not is_split:

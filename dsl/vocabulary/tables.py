@@ -41,6 +41,7 @@ MODELS = (
     ModelEntry("components", sums.Components, regime=BY_SUMS),
     ModelEntry("factors", sums.Factors, regime=BY_SUMS),
     ModelEntry("clicks", models.Clicks, cites=("naumov2019deep",)),
+    ModelEntry("imported", models.Imported),
 )
 ROPE_SCALING = (
     TermEntry("linear", models.LinearScaling, cites=("chen2023extending",)),
