@@ -76,6 +76,34 @@ class Text(Term):
 
 
 @record
+class Chats(Term):
+    """Conversations in JSON Lines or Parquet files. The loss is on the answers.
+
+    Example:
+        >>> data = Chats("chats/*.jsonl", context=1024)
+    """
+
+    files: str = arg("file pattern, relative to the scheme")
+    batch: int = arg("global batch size, in rows of tokens", default=4, minimum=1)
+    context: int | None = arg(
+        "tokens in a row; by default 512, or the model's `context` if that is less",
+        default=None,
+        minimum=2,
+    )
+    held_out: float | str = _held_out_arg(0.05, alternative="a file pattern")
+    partition: Partition | None = _partition_arg()
+    template: str | None = arg(
+        "a Jinja file, or `plain`; by default, the model's chat template",
+        default=None,
+        allows_bare_name=True,
+    )
+    tokenizer: str | None = arg(
+        "a Hugging Face `tokenizer.json`; by default, the model's", default=None
+    )
+    pack: bool = arg("let conversations share a row, if the model can", default=True)
+
+
+@record
 class Arrays(Term):
     """Inputs and targets stored as NumPy arrays, with one example per row.
 
@@ -199,7 +227,7 @@ class Images(Term):
     partition: Partition | None = _partition_arg()
 
 
-Data = Digits | Text | Arrays | Table | Images | PluginData
+Data = Digits | Text | Arrays | Table | Images | Chats | PluginData
 
 
 def get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
@@ -207,6 +235,9 @@ def get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
     match source:
         case Text():
             return {"files": source.files, "tokenizer": source.tokenizer}
+        case Chats():
+            names = "files", "held_out", "tokenizer", "template"
+            return {name: getattr(source, name) for name in names}
         case Table() | Images():
             return {"files": source.files, "held_out": source.held_out}
         # `targets` is a second file next to a .npy file, but a key within a .npz file.

@@ -53,6 +53,7 @@ DATA = (
     TermEntry("arrays", data.Arrays),
     TermEntry("table", data.Table),
     TermEntry("images", data.Images),
+    TermEntry("chats", data.Chats),
 )
 PARTITIONS = (
     TermEntry("even", partition.Even),

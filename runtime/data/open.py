@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.dsl.load import verify_scheme
-from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Images, Table, Text
+from diamond.dsl.vocabulary.data import Arrays, Chats, Data, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.models import Model, Transformer
 from diamond.dsl.vocabulary.plugins import PluginData
@@ -97,7 +97,7 @@ def open_data(
 # Fails at import if the language gains a data source that is not handled above.
 check_implementations(
     "data",
-    (Digits, Arrays, Table, Text, Images, *PluginData.__subclasses__()),
+    (Digits, Arrays, Table, Text, Images, Chats, *PluginData.__subclasses__()),
     "open_data of runtime/data/open.py",
 )
 

@@ -1,0 +1,147 @@
+"""The process in which a chat template runs, and in which its answers are located.
+
+Jinja's sandbox keeps a template from Python's objects, but not from `"x" * 10**12` or
+from endless loops. The operating system limits those, hence a process of its own. It
+imports nothing of Diamond, so that it starts at once.
+
+The first line of input has the arguments of `Renderer`, and each further one a list of
+calls. Each call is answered by a line `[result, error]`. All lines are JSON.
+"""
+
+import contextlib
+import datetime
+import functools
+import json
+import os
+import re
+import resource
+import signal
+import sys
+from typing import Any, NoReturn
+
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+MAX_SECONDS = 10  # of processor time, for one conversation
+MAX_BYTES = 2**30
+MAX_CHARACTERS = 2**22
+# Llama 3's own default. With today's date, a run could not resume tomorrow.
+DATE = datetime.datetime(2024, 7, 26)
+MARK = f"M{os.urandom(12).hex()}"  # occurs in no conversation
+GENERATION_TAG = re.compile(r"(\{%[-+]?)\s*(end)?generation\s*(?=[-+]?%\})")
+
+
+def _refuse(message: str) -> NoReturn:
+    raise ValueError(message)
+
+
+def _to_json(value: Any, ensure_ascii: bool = False, **options: Any) -> str:
+    return json.dumps(value, ensure_ascii=ensure_ascii, **options)
+
+
+@functools.cache
+def _compile(source: str, mark: str) -> Any:
+    """Compiles the dialect of `transformers`, with `mark` around each `generation`."""
+    jinja = ImmutableSandboxedEnvironment(
+        trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"]
+    )
+    jinja.filters.update(tojson=_to_json, mark=lambda text: mark + text + mark)
+    jinja.globals.update(raise_exception=_refuse, strftime_now=DATE.strftime)
+    tags = {None: " filter mark ", "end": " endfilter "}
+    template = jinja.from_string(
+        GENERATION_TAG.sub(lambda m: m[1] + tags[m[2]], source)
+    )
+    template.globals = dict(template.globals)  # Each call copies them, a chain slowly.
+    return template
+
+
+class Renderer:
+    """Renders conversations.
+
+    Args:
+        sources: The template for conversations without tools, and that for the others.
+        variables: Special tokens by name, such as `bos_token`.
+        end_tokens: The tokens that could end an answer.
+    """
+
+    def __init__(
+        self, sources: list[str], variables: dict[str, str], end_tokens: list[str]
+    ) -> None:
+        self.sources, self.variables = sources, variables | {"documents": None}
+        self.has_marks = any(map(GENERATION_TAG.search, sources))
+        tokens = "|".join(map(re.escape, end_tokens)) or "$"
+        self.ending = re.compile(rf"\s*({tokens})|")
+
+    def render(self, turns: Any, tools: Any, asks: bool = False, mark: str = "") -> str:
+        """Returns the text of a conversation, which `asks` for an answer or not."""
+        text: str = _compile(self.sources[bool(tools)], mark).render(
+            self.variables, messages=turns, tools=tools, add_generation_prompt=asks
+        )
+        if len(text) > MAX_CHARACTERS:
+            _refuse(f"it writes more than {MAX_CHARACTERS:,} characters")
+        text.encode()  # A template can spell half a surrogate pair.
+        return text
+
+    def locate(self, turns: Any, tools: Any, first: int) -> tuple[str, list[int]]:
+        """Returns the text, and each start and stop of an answer from turn `first`."""
+        text, bounds = self.render(turns, tools), [0]
+        answers = [i for i, turn in enumerate(turns) if turn["role"] == "assistant"]
+        if self.has_marks and answers[0] >= first:
+            parts = self.render(turns, tools, mark=MARK).split(MARK)
+            if len(parts) > 1 and "".join(parts) == text:
+                for part in parts[:-1]:
+                    bounds.append(bounds[-1] + len(part))
+                return text, bounds[1:]
+        for index in answers:
+            if index >= first:
+                start, stop = self._locate_answer(turns, tools, index, text)
+                if not bounds[-1] <= start <= stop:
+                    _refuse(
+                        f"it is unclear where it writes message {index + 1}: set "
+                        "`template` to a copy that has `{% generation %}` and "
+                        "`{% endgeneration %}` around the answers"
+                    )
+                bounds += start, stop
+        return text, bounds[1:]
+
+    def _locate_answer(
+        self, turns: Any, tools: Any, index: int, text: str
+    ) -> tuple[int, int]:
+        """Compares renderings. A search could be misled by what a message quotes."""
+        prompt = self.render(turns[:index], tools, True) if index else MARK
+        start = len(prompt) if text.startswith(prompt) else -1
+        # The results of tools may need their call, so it is not replaced if possible.
+        if start >= 0 and "tool_calls" in turns[index]:
+            head = self.render(turns[: index + 1], tools).rstrip()
+            if text.startswith(head):
+                return start, len(head)
+        # Qwen 3 and Mistral write a turn differently once others follow it.
+        probe = [*turns]
+        probe[index] = {"role": "assistant", "content": MARK}
+        before, mark, after = self.render(probe, tools).partition(MARK)
+        if start < 0:
+            start = len(os.path.commonprefix([before, text]))
+        after = self.ending.sub("", after, count=1)
+        return start, len(text) - len(after) if mark and text.endswith(after) else -1
+
+
+def serve() -> None:
+    """Answers calls until the input ends."""
+    with contextlib.suppress(ValueError, OSError):  # macOS, or a lower limit
+        resource.setrlimit(resource.RLIMIT_AS, (MAX_BYTES, MAX_BYTES))
+    renderer = Renderer(*json.loads(input()))
+    for line in sys.stdin:
+        for method, *arguments in json.loads(line):
+            # Its signal ends the process even amid one long operation.
+            signal.setitimer(signal.ITIMER_PROF, MAX_SECONDS)
+            try:
+                reply = [getattr(renderer, method)(*arguments), None]
+            except MemoryError:
+                reply = [None, f"it needs more than {MAX_BYTES >> 30} GiB of memory"]
+            except Exception as error:  # A template may fail in any way.
+                place = f"its line {n}: " if (n := getattr(error, "lineno", 0)) else ""
+                reply = [None, place + repr(str(error)[:300])[1:-1]]
+            print(json.dumps(reply), flush=True)
+
+
+if __name__ == "__main__":
+    serve()
