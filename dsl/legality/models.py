@@ -16,7 +16,7 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.vocabulary.data import Digits, Images, Table, Text
+from diamond.dsl.vocabulary.data import _IGNORED, Chats, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.losses import (
     BinaryCrossEntropy,
     CrossEntropy,
@@ -45,6 +45,7 @@ DIGITS_SIDE = 8  # Side length in pixels of the images in the `digits` dataset.
 MODELS_BY_DATA: dict[type, tuple[str, tuple[type, ...]]] = {
     Digits: ("images", (Mlp, ConvNet, ResNet)),
     Text: ("tokens", (Transformer,)),
+    Chats: ("tokens", (Transformer,)),
     Table: ("columns", (Mlp, Clicks)),
     Images: ("images", (Mlp, ConvNet, ResNet)),
 }
@@ -71,7 +72,7 @@ def check_model_input(scheme: Scheme) -> Iterator[Finding]:
 def check_loss(scheme: Scheme) -> Iterator[Finding]:
     """Rejects regression and binary losses on data whose targets are class labels."""
     data, loss = scheme.data, scheme.train.loss
-    if isinstance(data, Digits | Text | Images) and has_numeric_targets(loss):
+    if isinstance(data, Digits | Text | Chats | Images) and has_numeric_targets(loss):
         targets = "0 and 1" if isinstance(loss, BinaryCrossEntropy) else "real numbers"
         yield Finding(
             "D051",
@@ -94,6 +95,9 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
         return
     setting = "weights" if loss.weights is not None else "ignore"
     path = ("train", "loss", setting)
+    if isinstance(scheme.data, Chats) and loss.ignore != _IGNORED:
+        message = f"`chats` gives all but the answers the target {_IGNORED}"
+        yield Finding("D142", message, ("train", "loss", "ignore"), "no `ignore`")
     if scheme.distill is not None:
         yield Finding(
             "D142",
@@ -105,11 +109,11 @@ def check_weighted_loss(scheme: Scheme) -> Iterator[Finding]:
             labels=((("distill",), "the student"),),
             is_unbuilt=True,
         )
-    if loss.weights == "balanced" and isinstance(scheme.data, Text):
+    if loss.weights == "balanced" and isinstance(scheme.data, Text | Chats):
         yield Finding(
             "D142",
-            "`weights = balanced` counts the examples of each class, but `text` has "
-            "tokens",
+            "`weights = balanced` counts the examples of each class, but "
+            f"`{term_name(scheme.data)}` has tokens",
             path,
             expected="no `weights`",
             labels=((("data",), "the data"),),

@@ -17,7 +17,7 @@ from diamond.dsl.legality.timeline import Segment, iter_segments
 from diamond.dsl.legality.training import get_batch_size, list_batch_axes
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import ByLoss, Local
-from diamond.dsl.vocabulary.data import Arrays, Digits, Images, Table, Text
+from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.roles import find_inter_site_axis, replicas_agree_after
@@ -70,7 +70,7 @@ def check_data_kind(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
         isinstance(data, Arrays) and data.file.endswith(".npz")
     )
     is_public = isinstance(data, Digits) or (isinstance(data, Text) and not data.files)
-    has_rows = isinstance(data, Digits | Arrays | Table | Images)
+    has_rows = isinstance(data, Digits | Arrays | Table | Images | Chats)
     # `text` would read a whole table, with the columns that are not allowed.
     can_limit = {
         "files": has_rows or isinstance(data, Text),

@@ -13,7 +13,7 @@ from diamond.dsl.legality.timeline import iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.consistency import Local, Proximal, Scaffold
-from diamond.dsl.vocabulary.data import Images, Table, Text
+from diamond.dsl.vocabulary.data import Chats, Images, Table, Text
 from diamond.dsl.vocabulary.partition import ByColumn, Dirichlet, Files, Labels
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.roles import (
@@ -53,8 +53,8 @@ def check_partition_column(scheme: Scheme) -> Iterator[Finding]:
     """
     data = scheme.data
     partition = get_partition(scheme)
-    if isinstance(data, Text) and isinstance(partition, Labels | Dirichlet):
-        message = "`text` has no classes to partition by"
+    if isinstance(data, Text | Chats) and isinstance(partition, Labels | Dirichlet):
+        message = f"`{term_name(data)}` has no classes to partition by"
         yield Finding("D154", message, ("data", "partition"), "`even` or `files`")
     if not isinstance(partition, ByColumn) or isinstance(data, PluginData):
         return
@@ -98,10 +98,10 @@ def check_site_files(scheme: Scheme) -> Iterator[Finding]:
                 help="add it to `data`, or remove the placeholder",
             )
     elif not per_site_arguments or (
-        isinstance(data, Text | Images) and "files" not in per_site_arguments
+        isinstance(data, Text | Chats | Images) and "files" not in per_site_arguments
     ):
         advice = "use `data table` or `data arrays`, which read from files"
-        endings = {Table: "/*.parquet", Text: "/*.txt", Images: ""}
+        endings = {Table: "/*.parquet", Text: "/*.txt", Chats: ".jsonl", Images: ""}
         example = f'{next(iter(strings), "file")} = "site{SITE}/records.npz"'
         if type(data) in endings:
             example = f'files = "site{SITE}{endings[type(data)]}"'

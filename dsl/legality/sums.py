@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.vocabulary.arguments import list_fields
-from diamond.dsl.vocabulary.data import Arrays, Digits, Images, Table, Text
+from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.roles import has_ensemble
@@ -81,7 +81,7 @@ def check_sums(scheme: Scheme) -> Iterator[Finding]:
         )
     data = scheme.data
     has_pairs = isinstance(data, Table) and len(data.categories) == 2
-    if isinstance(data, Text | Images):
+    if isinstance(data, Text | Chats | Images):
         yield Finding(
             "D050",
             f"model `{name}` cannot be used with data `{term_name(data)}`",

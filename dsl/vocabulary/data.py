@@ -16,6 +16,8 @@ from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.plugins import PluginData, _partition_arg
 
+_IGNORED = -100  # the targets of `chats` outside the answers
+
 
 def _held_out_arg(default: float, alternative: str | None = None) -> Any:
     """Declares `held_out`. `alternative` describes the string it may take instead."""
@@ -236,7 +238,8 @@ def get_path_arguments(source: Data | None) -> dict[str, str | float | None]:
         case Text():
             return {"files": source.files, "tokenizer": source.tokenizer}
         case Chats():
-            names = "files", "held_out", "tokenizer", "template"
+            names = ["files", "held_out", "tokenizer"]
+            names += ["template"] * (source.template != "plain")
             return {name: getattr(source, name) for name in names}
         case Table() | Images():
             return {"files": source.files, "held_out": source.held_out}

@@ -21,8 +21,9 @@ from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Consistency as Consistency
 from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.constraints import find_name_violation
-from diamond.dsl.vocabulary.data import Data
+from diamond.dsl.vocabulary.data import _IGNORED, Chats, Data
 from diamond.dsl.vocabulary.hardware import MEASURED, Hardware, Hosts, Price
+from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.models import Model, OwnModel
 from diamond.dsl.vocabulary.parallelism import Strategy
 from diamond.dsl.vocabulary.phases import Auto, Epochs, Scheduled
@@ -206,6 +207,10 @@ class Scheme:
             if isinstance(value, Scheduled) or not matches_hint(value, field.type):
                 raise TypeError(f"`{field.name}` of a scheme must be {expected}")
         Hardware(device=self.device)  # Checks the name.
+        match self.data, self.train.loss:
+            case Chats(), CrossEntropy(ignore=None) as loss:
+                train = replace(self.train, loss=replace(loss, ignore=_IGNORED))
+                object.__setattr__(self, "train", train)
 
     @property
     def accelerator(self) -> str | None:

@@ -101,6 +101,10 @@ class ArrayDataset(OldDatasetNames):
         """Returns the shapes and dtypes of a batch."""
         return make_batch_shapes(self._read(self.train_rows[:1]), self.batch_size)
 
+    def unpack(self, count: int) -> "ArrayDataset":
+        """Returns the data with one example a row, as a policy counts them."""
+        return self
+
     def _read(self, rows: Integers) -> Batch:
         return {
             key: cast_array(array[rows], f"`{key}`", self.dtypes.get(key))

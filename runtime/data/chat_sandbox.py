@@ -11,6 +11,7 @@ calls. Each call is answered by a line `[result, error]`. All lines are JSON.
 import contextlib
 import datetime
 import functools
+import itertools
 import json
 import os
 import re
@@ -81,27 +82,28 @@ class Renderer:
         text.encode()  # A template can spell half a surrogate pair.
         return text
 
-    def locate(self, turns: Any, tools: Any, first: int) -> tuple[str, list[int]]:
-        """Returns the text, and each start and stop of an answer from turn `first`."""
+    def locate(self, turns: Any, tools: Any, answers: list[int]) -> tuple[str, Any]:
+        """Returns the text, and where in it each turn of `answers` starts and stops."""
         text, bounds = self.render(turns, tools), [0]
-        answers = [i for i, turn in enumerate(turns) if turn["role"] == "assistant"]
-        if self.has_marks and answers[0] >= first:
+        num_answers = sum(turn["role"] == "assistant" for turn in turns)
+        if self.has_marks and len(answers) == num_answers:
             parts = self.render(turns, tools, mark=MARK).split(MARK)
-            if len(parts) > 1 and "".join(parts) == text:
-                for part in parts[:-1]:
-                    bounds.append(bounds[-1] + len(part))
-                return text, bounds[1:]
-        for index in answers:
-            if index >= first:
-                start, stop = self._locate_answer(turns, tools, index, text)
-                if not bounds[-1] <= start <= stop:
-                    _refuse(
-                        f"it is unclear where it writes message {index + 1}: set "
-                        "`template` to a copy that has `{% generation %}` and "
-                        "`{% endgeneration %}` around the answers"
-                    )
-                bounds += start, stop
-        return text, bounds[1:]
+            if "".join(parts) == text:
+                bounds += itertools.accumulate(map(len, parts[:-1]))
+        for index in answers if len(bounds) == 1 else ():
+            bounds += self._locate_answer(turns, tools, index, text)
+            if not bounds[-3] <= bounds[-2] <= bounds[-1]:
+                _refuse(
+                    f"it is unclear where it writes message {index + 1}: set "
+                    "`template` to a copy with answers in `{% generation %}` blocks"
+                )
+        spans = list(zip(bounds[1::2], bounds[2::2], strict=True))
+        for call in (x for i in answers for x in turns[i].get("tool_calls", ())):
+            if all(
+                call.get("function", call)["name"] not in text[a:b] for a, b in spans
+            ):
+                _refuse("it leaves out tool calls: set `template` to one that has them")
+        return text, spans
 
     def _locate_answer(
         self, turns: Any, tools: Any, index: int, text: str
@@ -119,7 +121,7 @@ class Renderer:
         probe[index] = {"role": "assistant", "content": MARK}
         before, mark, after = self.render(probe, tools).partition(MARK)
         if start < 0:
-            start = len(os.path.commonprefix([before, text]))
+            start = len(os.path.commonprefix([before, text]))  # noqa: RUF071
         after = self.ending.sub("", after, count=1)
         return start, len(text) - len(after) if mark and text.endswith(after) else -1
 

@@ -16,6 +16,13 @@ from diamond.runtime.data import chat_sandbox
 from diamond.runtime.failures import DataError, as_data_error
 
 TEMPLATE = "chat_template.jinja"
+FOR_TOOLS = "additional_chat_templates/tool_use.jinja"
+SETTINGS = "chat_template.json", "special_tokens_map.json", "tokenizer_config.json"
+FILES = TEMPLATE, FOR_TOOLS, *SETTINGS, "tokenizer.json"
+# For a model that has never chatted, and so knows no tokens for roles.
+PLAIN = b"""{{ bos_token }}{% for m in messages %}{{ m.role | capitalize }}:
+{{ m.content }}{{ eos_token if m.role == 'assistant' }}
+{% endfor %}{{ 'Assistant:\n' if add_generation_prompt }}"""
 
 
 class ChatTemplate:
@@ -101,13 +108,13 @@ def _stop(process: "subprocess.Popen[bytes]") -> None:
 def _read_settings(files: Mapping[str, bytes]) -> tuple[list[Any], dict[str, str]]:
     """Returns the templates without and with tools, and the special tokens by name."""
     settings: dict[str, Any] = {}
-    for name in ("chat_template", "special_tokens_map", "tokenizer_config"):
-        found = {**json.loads(files.get(f"{name}.json", b"{}"))}
+    for name in SETTINGS:
+        found = {**json.loads(files.get(name, b"{}"))}
         settings |= {key: value for key, value in found.items() if value is not None}
     default = for_tools = settings.get("chat_template")
     if TEMPLATE in files:
         default = files[TEMPLATE].decode("utf-8-sig")
-        for_tools = files.get("additional_chat_templates/tool_use.jinja", b"").decode()
+        for_tools = files.get(FOR_TOOLS, b"").decode()
     elif isinstance(default, list):
         named = {entry["name"]: entry["template"] for entry in default}
         default, for_tools = named.get("default"), named.get("tool_use")

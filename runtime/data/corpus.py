@@ -48,6 +48,9 @@ CONTAINERS = {
     rb"7z\xbc\xaf|Rar!\x1a": "a compressed archive",
     rb".{257}ustar(\x00|  \x00)": "a tar archive",
 }
+CHAT_RECORD = re.compile(
+    rb'\W{0,32}\{.*"(messages|conversations?|completion|instruction)"\s*:', re.DOTALL
+)
 READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError)
 
 Bytes = NDArray[np.uint8]
@@ -110,6 +113,11 @@ def read_documents(
             problems.append(problem)
         start = len(codecs.BOM_UTF8) if data.startswith(codecs.BOM_UTF8) else 0
         documents.append(np.frombuffer(data, np.uint8)[start:])
+        if CHAT_RECORD.match(data, 0, HEAD_BYTES):
+            log(
+                f"warning: {path} has conversations, which `data text` learns as JSON, "
+                "with braces and quotes: use `data chats`"
+            )
     if problems:
         count = format_count(len(problems), "file")
         log(f"{problems[0]}; training on the raw bytes of {count} of this kind")

@@ -12,7 +12,8 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import format_table, join_words, shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.roles import list_shared_columns
-from diamond.runtime.data.sites import SiteCounts
+from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.sites import SiteCounts, SiteDataset
 
 MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
 MAX_LISTED_COLUMNS = 8  # per row of `describe_reading`
@@ -54,6 +55,14 @@ def describe_sites(
     return "\n  ".join(
         [title, *format_table(rows), *(ABSENT_LEGEND if absent_sites else ())]
     )
+
+
+def describe_chats(data: object) -> str:
+    """Shows the conversations of the first local site. Empty for other data."""
+    first = (
+        next(iter(data.datasets.values())) if isinstance(data, SiteDataset) else data
+    )
+    return getattr(first, "summary", "") if isinstance(first, ArrayDataset) else ""
 
 
 def describe_parties(table: Table) -> str:

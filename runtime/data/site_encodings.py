@@ -28,7 +28,8 @@ from diamond.runtime.data.user_arrays import read_forms
 from diamond.runtime.failures import DataError
 
 _DIFFERENCES = (  # one for each digest
-    "has another tokenizer than site {}: give all sites the same file",
+    "has another tokenizer than site {}: give all sites the same file, and for "
+    "`chats` the same template",
     "differs from site {} in whether the `separator` occurs inside a file: set "
     "`split_files = true`, or choose a token that no file contains",
     "has other arrays or columns than site {}: give them the same names and order",
@@ -44,7 +45,8 @@ def scan_encoding(data: ArrayDataset) -> list[Any]:
     """Returns the scan of a site's examples."""
     saved = data.fingerprint.preprocessing
     columns = {name: form.columns for name, form in read_forms(saved).items()}
-    parts = json.loads(saved.get("tokenizer", "null")), data.separator, columns
+    tokenizer = saved.get("chats") or json.loads(saved.get("tokenizer", "null"))
+    parts = tokenizer, data.separator, columns
     return [[*map(_digest, parts)], saved.get("classes", [])]
 
 

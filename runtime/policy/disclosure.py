@@ -70,6 +70,8 @@ def describe_statistics(
         lines.append(f"{subject}{_list_names(classes, 'class name')}")
     if "tokenizer" in preprocessing:
         lines.append("the tokenizer, and whether a separator occurs inside a file")
+    if "chats" in preprocessing:
+        lines.append("a digest of the tokenizer and the chat template")
     if FORMS in preprocessing:
         lines.append("the names and types of its arrays, and of their columns")
     if shares_class_counts(scheme):

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.vocabulary.data import Chats
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -60,13 +61,22 @@ def describe_pretrained(
     These are the result of `encode_files`, and the weights' place and digest, by which
     an export recognizes and spares them.
     """
+    used = {}
+    if isinstance(scheme.data, Chats):
+        from diamond.runtime.data.chats import read_model_files  # needs an extra
+
+        # They are read here, so that a coordinator needs none of them from a site.
+        found = read_model_files(scheme.data, root, scheme.train.pretrained)
+        used = {name: base64.b64encode(data).decode() for name, data in found.items()}
+        tokenizer = found[TOKENIZER].decode()
     if scheme.train.pretrained is None:
-        return {}
+        return {"pretrained": used} if used else {}
     path = (root / scheme.train.pretrained).resolve()
     entries: dict[str, Any] = {
         ORIGIN_KEY: {"path": str(path), "digest": digest_weights(path)}
     }
-    if files := encode_files(scheme, root, tokenizer, log):
+    templates = {name: used[name] for name in used if name.endswith(".jinja")}
+    if files := used | encode_files(scheme, root, tokenizer, log) | templates:
         entries["pretrained"] = files
     if format_1.is_active() and isinstance(scheme.model, Transformer):
         entries |= format_1.MARKER
