@@ -45,6 +45,7 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
         settings = read_settings(directory)
         if ("model", "context") in ctx.spans:
             settings = shorten_context(settings, model.context)
+        settings["vocabulary"] = max(settings["vocabulary"], model.vocabulary or 0)
         pretrained_model = replace(model, **settings)
     except (ValueError, TypeError) as error:
         message = f"cannot load `{path}` as a `transformer`: {error}"

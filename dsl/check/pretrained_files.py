@@ -6,6 +6,9 @@ Loading a scheme does not look for them: Python may run it from another director
 
 import contextlib
 import json
+import os
+import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -40,7 +43,7 @@ def check_pretrained_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
         is_unknown = is_transformer and not (path / CONFIG).is_file()
     except OSError as error:
         problems, is_unknown = [f"cannot be read: {error.strerror}"], is_transformer
-    advice = "copy or download it before the run"
+    advice = advise_download(name, root) or "copy or download it before the run"
     if is_unknown:
         advice += "; until then, the model's sizes are not checked against it"
     for problem in problems:
@@ -51,6 +54,15 @@ def check_pretrained_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
             help=advice,
             severity="warning",
         )
+
+
+def advise_download(name: str, root: Path) -> str | None:
+    """Returns how to get a missing model, if it is named as on the Hugging Face Hub."""
+    is_hub_name = re.fullmatch(r"(\w[\w.-]*/)?\w[\w.-]*(?<!\.safetensors)", name)
+    if not is_hub_name or os.path.lexists(root / name):
+        return None
+    folder = shlex.quote(str(root / name))
+    return f"if it is on the Hub, run `hf download {name} --local-dir {folder}`"
 
 
 def find_missing_weights(path: Path) -> str | None:

@@ -64,6 +64,9 @@ class Progress:
     ) -> None:
         """Called with the mean loss and throughput since the previous call."""
 
+    def report_loss(self, step: int, loss: float) -> None:
+        """Called with the loss of each step before the first mean is due."""
+
     def report_evaluation(self, step: int, metrics: dict[str, float]) -> None:
         """Called in every process with the held-out metrics."""
 
@@ -122,6 +125,12 @@ class ProgressLines(Progress):
         if self._status.step == self._status.num_steps:
             self._write_status()
 
+    def report_loss(self, step: int, loss: float) -> None:
+        """Shows the loss in the status, and that of step 1 on a line of its own."""
+        self._status.metrics[:1] = [f"loss {loss:.4g}"]
+        if step == 1:
+            self.note(f"step 1: loss {loss:.4g}")
+
     def _write_status(self) -> None:
         self.note(self._status.render())
         self._next_line_time = time.monotonic() + self._interval_seconds
@@ -151,12 +160,13 @@ class StatusLine:
     Attributes:
         num_steps: Number of steps in the full run.
         step: Number of completed steps.
+        metrics: The loss and the throughput, as they are shown.
     """
 
     def __init__(self, step: int = 0, num_steps: int = 0) -> None:
         self.num_steps = num_steps
         self.step = step
-        self._metrics: list[str] = []
+        self.metrics: list[str] = []
         self._last_report_time: float | None = None
         self._num_timed_steps = 0
         self._timed_seconds = self._max_step_seconds = 0.0
@@ -184,14 +194,14 @@ class StatusLine:
         rate = f"{examples_per_second:,.0f} examples/s"
         if work.num_tokens is not None:
             rate = f"{examples_per_second * work.num_tokens:,.0f} tokens/s"
-        self._metrics = [f"loss {loss:.4g}", rate]
+        self.metrics = [f"loss {loss:.4g}", rate]
         if work.peak_seconds is not None:
             share = examples_per_second * work.peak_seconds
-            self._metrics.append(f"{share:.1%} of peak")
+            self.metrics.append(f"{share:.1%} of peak")
 
     def render(self) -> str:
         """Returns the text, such as `step 30/110  40 s left`."""
-        columns = [f"step {self.step:,}/{self.num_steps:,}", *self._metrics]
+        columns = [f"step {self.step:,}/{self.num_steps:,}", *self.metrics]
         # The slowest step is dropped, so an estimate needs at least two.
         if self._num_timed_steps >= 2:
             seconds = self._timed_seconds - self._max_step_seconds

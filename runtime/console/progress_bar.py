@@ -65,6 +65,12 @@ class ProgressBar(Progress):
         """Updates the loss and throughput shown next to the bar."""
         self._status.set_metrics(loss, examples_per_second, work)
 
+    def report_loss(self, step: int, loss: float) -> None:
+        """Shows the loss in the status, and that of step 1 on a line of its own."""
+        self._status.metrics[:1] = [f"loss {loss:.4g}"]
+        if step == 1:
+            self.note(f"step 1: loss {loss:.4g}")
+
     @contextlib.contextmanager
     def show_activity(self, activity: str) -> Iterator[None]:
         """Shows a second row with `activity` and a timer while the block runs."""

@@ -26,6 +26,7 @@ from diamond.dsl.vocabulary.losses import (
     Loss,
     has_numeric_targets,
 )
+from diamond.dsl.vocabulary.models import Model
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
@@ -38,6 +39,7 @@ from diamond.runtime.data.paths import (
     make_digest_key,
 )
 from diamond.runtime.data.sampling import split_held_out
+from diamond.runtime.data.token_arrays import MASK, align_tokens
 from diamond.runtime.failures import DataError, as_data_error
 
 Array = NDArray[Any]
@@ -80,6 +82,7 @@ def open_arrays(
     seed: int,
     loss: Loss = DEFAULT_LOSS,
     log: LogFn = no_log,
+    model: Model | None = None,
 ) -> ArrayDataset:
     """Opens two arrays of an `.npz` archive, or a pair of `.npy` files.
 
@@ -92,6 +95,7 @@ def open_arrays(
         seed: Shuffling seed.
         loss: Training loss, which determines whether targets are classes.
         log: Receives the range of the inputs if they look unnormalized.
+        model: Determines what `labels` and `attention_mask` mean.
 
     Raises:
         DataError: If a file or key is missing, an array is not numeric, the shapes
@@ -100,19 +104,26 @@ def open_arrays(
     """
     if finding := next(check_data_paths(config), None):
         raise DataError(f"{finding.message}: {finding.help}")
+
+    def prepare(file: str, x: NamedArray, y: NamedArray, mask: Any = None) -> Any:
+        _check_arrays(file, x, y)
+        name = Path(config.targets).name.removesuffix(".npy")
+        rows = align_tokens(x.rows, y.rows, mask, name, model, loss, log)
+        return x._replace(rows=rows[0]), y._replace(rows=rows[1])
+
     if Path(config.file).suffix == ".npy":
-        inputs, targets = _read_npy(root, config.file), _read_npy(root, config.targets)
-        array_per_file = [inputs, targets]
+        array_per_file = [_read_npy(root, config.file), _read_npy(root, config.targets)]
+        inputs, targets = prepare(config.file, *array_per_file)
     else:
-        inputs, targets = _read_npz(root, config.file, config)
+        inputs, targets = prepare(config.file, *_read_npz(root, config.file, config))
         array_per_file = [inputs]  # both arrays carry the archive's digest
-    _check_arrays(config.file, inputs, targets)
     num_rows = len(inputs.rows)
 
     if isinstance(config.held_out, str):
         # The held-out rows come from a second archive and follow the training rows.
-        held_out_inputs, held_out_targets = _read_npz(root, config.held_out, config)
-        _check_arrays(config.held_out, held_out_inputs, held_out_targets)
+        held_out_inputs, held_out_targets = prepare(
+            config.held_out, *_read_npz(root, config.held_out, config)
+        )
         array_per_file.append(held_out_inputs)
         inputs = _concat_rows(inputs, held_out_inputs)
         targets = _concat_rows(targets, held_out_targets)
@@ -208,8 +219,8 @@ def _concat_rows(train: NamedArray, held_out: NamedArray) -> NamedArray:
     return train._replace(rows=rows)
 
 
-def _read_npz(root: Path, name: str, config: Arrays) -> tuple[NamedArray, NamedArray]:
-    """Reads inputs and targets from a single archive into memory."""
+def _read_npz(root: Path, name: str, config: Arrays) -> tuple[Any, ...]:
+    """Reads inputs, targets and any mask from a single archive into memory."""
     path = find_file(root, name)
     with _wrap_read_errors(path), path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()
@@ -224,7 +235,7 @@ def _read_npz(root: Path, name: str, config: Arrays) -> tuple[NamedArray, NamedA
                 raise DataError(f"{path} has no array `{key}`; it has {available}")
             return NamedArray(f"`{key}` of {name}", archive[key], path, digest)
 
-        return read(config.inputs), read(config.targets)
+        return read(config.inputs), read(config.targets), archive.get(MASK)
 
 
 def _read_npy(root: Path, name: str) -> NamedArray:

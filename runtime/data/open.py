@@ -74,7 +74,7 @@ def open_data(
         case Digits():
             return open_digits(config, seed)
         case Arrays():
-            return open_arrays(config, root, seed, loss, log)
+            return open_arrays(config, root, seed, loss, log, model)
         case Table():
             with explain_missing_library("table", "pyarrow"):
                 from diamond.runtime.data.table.open import scan_table

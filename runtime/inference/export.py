@@ -86,7 +86,9 @@ def export_weights(
     except (OSError, RuntimeError) as error:  # The latter is a loop of links.
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     if is_file and to.suffix != SUFFIX:
-        raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")
+        hint = ": llama.cpp's `convert_hf_to_gguf.py` converts an exported directory"
+        hint = hint if to.suffix == ".gguf" else ""
+        raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory{hint}")
     lora = scheme.train.adapt
     if lora is None and adapter:
         raise SetupError(
@@ -118,7 +120,9 @@ def export_weights(
             write_tensors(to, tensors, metadata)
         elif adapter and isinstance(scheme.model, Transformer):
             export_target.check_adapter_directory(run, to)
-            write_adapter(scheme, tensors, to)
+            write_adapter(
+                scheme, tensors, to, export_target.read_origin(run).get("path")
+            )
         else:
             _write_model_directory(run, tensors, to)
     except ValueError as error:

@@ -44,7 +44,7 @@ def check_spares_base(run: TrainedRun, to: Path) -> None:
     roots = (Path(), *run.directory.resolve().parents)
     bases = {(root / name).resolve() for root in roots}
     is_moved_base = False
-    if isinstance(origin := _read_origin(run).get("path"), str):
+    if isinstance(origin := read_origin(run).get("path"), str):
         bases.add(Path(origin))
         is_moved_base = _has_base(run, to) and not _has_base(run, Path(origin))
     # After a move of the run or of the base, a path may lead to nothing.
@@ -126,7 +126,7 @@ def find_stale_files(
     return stale
 
 
-def _read_origin(run: TrainedRun) -> dict[str, Any]:
+def read_origin(run: TrainedRun) -> dict[str, Any]:
     """Returns the place and digest of the run's base. A release's run has neither."""
     origin = run.read_preprocessing(is_required=False).get(ORIGIN_KEY)
     return origin if isinstance(origin, dict) else {}
@@ -136,7 +136,7 @@ def _has_base(run: TrainedRun, path: Path) -> bool:
     """Returns whether `path` has the weights that the run started from, or a copy."""
     with contextlib.suppress(DataError, OSError):
         is_stored = path.is_file() or path.is_dir()  # A pipe would block.
-        return is_stored and digest_weights(path) == _read_origin(run).get("digest")
+        return is_stored and digest_weights(path) == read_origin(run).get("digest")
     return False
 
 

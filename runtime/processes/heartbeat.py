@@ -96,6 +96,10 @@ class Heartbeat(Progress):
         """Forwards to `progress.report_metrics`."""
         self.progress.report_metrics(loss, examples_per_second, work)
 
+    def report_loss(self, step: int, loss: float) -> None:
+        """Forwards to `progress.report_loss`."""
+        self.progress.report_loss(step, loss)
+
     def show_activity(self, activity: str) -> AbstractContextManager[None]:
         """Forwards to `progress.show_activity`."""
         return self.progress.show_activity(activity)

@@ -109,6 +109,8 @@ def count_outputs(
     if not isinstance(model, Transformer) or model.vocabulary is None:
         return num_classes
     if num_classes > model.vocabulary:
+        if scheme.train.pretrained and hasattr(scheme.data, "tokenizer"):
+            return num_classes  # `start_from_weights` adds rows for the added tokens.
         raise ValueError(
             f"the data has {num_classes} tokens, but `transformer` has "
             f"`vocabulary = {model.vocabulary}`: increase it to at least {num_classes}"

@@ -170,6 +170,9 @@ class _Loop:
         """Trains to the end, rolling back on non-finite values if so configured."""
         first_step = int(state.step)
         checkpoints = self.store.checkpoints
+        # The members of a population, which may diverge, get their numbers in step 1.
+        if self.schedule.shows_start and not (first_step or self.engine.may_diverge):
+            self._show_start(state)
         while True:
             # Recompute after a rollback, since the best step may have failed to save.
             checkpoints.best_step = self.controller.best_step
@@ -301,6 +304,16 @@ class _Loop:
             self.store.checkpoints.best_step = step
             self._save(state)
         return Evaluation(metrics, site_metrics)
+
+    def _show_start(self, state: Any) -> None:
+        """Evaluates off the log, so that `keep` and `stop` see only trained steps."""
+        with fail_together(self.peers):
+            held_out = self.dataset.held_out()
+        if len(next(iter(held_out.values()))):
+            activity = self.progress.show_activity("evaluating")
+            with self.loss_tracker.pause(), activity, self.signals.exit_immediately():
+                metrics = self.engine.evaluate(state, held_out).overall
+            self.progress.note(f"step 0: held out: {format_metrics(metrics)}")
 
     def _should_stop_early(self) -> bool:
         """Returns whether the patience is exhausted, and tells the user if so."""

@@ -17,6 +17,7 @@ import numpy as np
 
 from diamond.runtime.console.progress import ExampleWork, Progress, Stopwatch
 from diamond.runtime.processes import Peers
+from diamond.runtime.processes.arrays import average_local_shards
 from diamond.runtime.training.engine import Engine
 from diamond.runtime.training.metrics import MetricsLog, NullMetricsLog, Record
 from diamond.runtime.training.schedule import TrainingSchedule
@@ -64,6 +65,10 @@ class LossTracker:
         if self._pending:
             # Waiting for the previous step keeps at most two steps in flight.
             jax.block_until_ready(self._pending[step - 1])
+            # Until the first record, show this process's own loss, which sends nothing.
+            if step <= self.schedule.log_every and self.schedule.min_loss_steps == 1:
+                first_loss = average_local_shards(self._pending[step - 1]["loss"])
+                self.progress.report_loss(step - 1, first_loss)
             self.progress.advance(step - 1)
         if (step - 1) % self.schedule.log_every == 0:
             # NumPy results have no `is_ready`, and are complete on return.

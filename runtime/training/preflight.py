@@ -19,7 +19,7 @@ from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, make_batch_shapes
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import FunctionDataset, count_held_out
-from diamond.runtime.failures import InvalidSchemeError, format_reason
+from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.engine import Engine
@@ -43,7 +43,7 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
 
     Raises:
         InvalidSchemeError: If a metric is unknown, or an evaluation would fail.
-        DataError: If the first batches vary.
+        DataError: If the first batches vary, or no held-out target counts.
     """
     train, data, task = session.scheme.train, session.data, session.task
     populations = [each for _, each in iter_strategies(session.scheme, Population)]
@@ -58,6 +58,13 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
     idle = describe_idle_settings(train, data)
     for warning in (*idle, *describe_narrow_arithmetic(data, task)):
         note(f"warning: {warning}")
+    if (ignore := getattr(train.loss, "ignore", None)) is not None:
+        targets = np.asarray(data.held_out().get("y", ()))
+        if targets.size and (targets == ignore).all():
+            raise DataError(
+                f"every held-out target is {ignore}, which the loss ignores: hold out "
+                "examples whose targets are not cut off, or set `held_out = 0`"
+            )
     for direction in describe_directions(train):
         note(direction)
     check_data(data, task, train.steps, num_shards)

@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.checkpoints import abstract_state
 from diamond.runtime.checkpoints.identity import describe_student
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.policy.daily_limit import collect_policies, enforce_policies
 from diamond.runtime.policy.disclosure import count_loss_steps
@@ -101,6 +101,11 @@ def run_session(
             if policies or find_adaptive_period(scheme):
                 with progress.show_activity("compiling"):
                     session.certify()
+    # Random weights only score chance, and a policy has not counted this evaluation.
+    shows_start = session.task.load_weights is not None and pauses is None
+    if shows_start:
+        wishes = peers.all_gather([isinstance(progress, NoProgress), bool(policies)])
+        shows_start = not wishes[0][0] and not any(limited for _, limited in wishes)
     schedule = replace(
         make_schedule(scheme.train),
         limits=limits,
@@ -109,6 +114,7 @@ def run_session(
         may_change=may_change,
         counts_epochs=session.counts_epochs,
         profiles=profile,
+        shows_start=shows_start,
         pauses=None if policies else pauses,  # It would send the model out of turn.
     )
     explain_memory = failures.explain_out_of_memory(lambda: session.plan)

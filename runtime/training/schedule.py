@@ -37,6 +37,7 @@ class TrainingSchedule:
         profiles: Whether to write JAX's trace of a few steps to the run directory.
         min_loss_steps: Fewest steps whose mean loss a policy lets leave this process.
         pauses: Asked after each step whether all processes should save and stop.
+        shows_start: Whether to show the held-out metrics before the first step.
     """
 
     total_steps: int
@@ -54,6 +55,7 @@ class TrainingSchedule:
     profiles: bool = False
     min_loss_steps: int = 1
     pauses: Callable[[int], bool] | None = None
+    shows_start: bool = False
 
     def reserve_bytes(self, step: int) -> str | None:
         """Reserves quota to continue after `step`, or returns why the run must stop."""

@@ -65,6 +65,7 @@ def from_hugging_face(
         config = restate_format_1(config)
     hint = ": build the model with `diamond.read_transformer`"
     _check_settings(model, config, str(directory / CONFIG), hint)
+    model = replace(model, vocabulary=parse_settings(config)["vocabulary"])
     mappings = tuple(map_params(model))
     [embed] = mappings[0].hf_names
     tensors = _add_prefix(tensors, embed.partition(".")[0])
@@ -135,6 +136,7 @@ def _check_settings(
 ) -> None:
     """Raises `ValueError` if `model` and the config in `source` differ."""
     settings = shorten_context(parse_settings(config, source), model.context)
+    settings["vocabulary"] = max(settings["vocabulary"], model.vocabulary or 0)
     stored = replace(model, **{"max_positions": None} | settings)
     names = [*settings, "max_positions"]
     if differences := list(find_differences(model, stored, names)):
@@ -194,7 +196,7 @@ def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]
     # The base model may lack a head.
     kind = config["model_type"]
     name = "GPT2LMHeadModel" if kind == "gpt2" else f"{kind.capitalize()}ForCausalLM"
-    config = config | {"architectures": [name]}
+    config = config | {"architectures": [name], "vocab_size": model.vocabulary}
     max_positions = config.get("max_position_embeddings")
     if isinstance(max_positions, int) and max_positions < model.context:
         config["max_position_embeddings"] = model.context
@@ -249,13 +251,14 @@ def parse_json_without_code(data: bytes) -> dict[str, Any]:
     }
 
 
-def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path) -> None:
+def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) -> None:
     """Writes a transformer's LoRA adapters in the format of the `peft` library.
 
     Args:
         scheme: Training configuration, with `train.adapt` set.
         tensors: All parameters by Diamond name, including the adapters.
         directory: Output directory, created if necessary.
+        base: The absolute path of the base, if the run has recorded it.
     """
     model, adapter = scheme.model, scheme.train.adapt
     assert isinstance(model, Transformer) and adapter is not None
@@ -279,7 +282,7 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path) -> None:
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": scheme.train.pretrained,
+        "base_model_name_or_path": base or scheme.train.pretrained,
         "r": adapter.rank,
         "lora_alpha": adapter.alpha,
         "target_modules": sorted(modules),

@@ -7,6 +7,7 @@ zeros of the task's `init`.
 """
 
 import contextlib
+import json
 import math
 import warnings
 from collections.abc import Mapping
@@ -22,6 +23,7 @@ from numpy.typing import NDArray
 
 from diamond.compiler.step.task import Params, Task
 from diamond.dsl.check.pretrained_files import find_missing_weights
+from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.data import Text
@@ -123,7 +125,7 @@ def start_from_weights(
         converted = from_hugging_face(scheme.model, path, tensors)
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
-    return _replace_initial_values(task, converted, scheme.train, note)
+    return _replace_initial_values(task, converted, scheme.train, note, may_grow=True)
 
 
 def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
@@ -148,7 +150,12 @@ def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
 
 
 def _replace_initial_values(
-    task: Task, tensors: Mapping[str, LazyTensor], train: Train, note: LogFn
+    task: Task,
+    tensors: Mapping[str, LazyTensor],
+    train: Train,
+    note: LogFn,
+    *,
+    may_grow: bool = False,
 ) -> Task:
     """Returns a task whose `init` and `load_weights` load the given tensors."""
     slots = {
@@ -157,6 +164,13 @@ def _replace_initial_values(
         # LoRA adapters are optional, and keep their initial values if absent.
         if name in tensors or not is_adapter_param(name)
     }
+    if (
+        may_grow
+        and "embed" in slots
+        and (count := slots["embed"].shape[0] - tensors["embed"].shape[0]) > 0
+    ):
+        tensors = _add_tokens(dict(tensors), count, train)
+        note(f"the embedding grows by {format_count(count, 'added token')}")
     source = str(train.pretrained)
     groups = {
         name: find_group(train, name.replace(".", "/")) for name in (*slots, *tensors)
@@ -194,6 +208,21 @@ def _replace_initial_values(
         return unflatten_mapping(flat)
 
     return task._replace(init=init, load_weights=load_weights)
+
+
+def _add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, Any]:
+    """Appends the mean token, which is no likelier than the old ones are on average."""
+    dims = {k: dim for dim, k in enumerate(("embed", "head.kernel")) if k in tensors}
+    paths = [name.replace(".", "/") for name in dims]
+    if train.adapt and not all(find_group(train, path).paths for path in paths):
+        raise InvalidSchemeError(
+            "`lora` would leave the added tokens untrained: add `groups = [group(paths "
+            f"= {json.dumps(paths)})]`, with `frozen = true` if they are only padding"
+        )
+    for name, dim in dims.items():
+        mean = tensors[name].mean(dim, np.float64, keepdims=True).repeat(count, dim)
+        tensors[name] = np.append(tensors[name], mean.astype(tensors[name].dtype), dim)
+    return tensors
 
 
 def _find_new_heads(

@@ -201,3 +201,9 @@ def test_gpt2_is_tuned_on_short_sequences_and_writes_longer_ones(tmp_path) -> No
     diamond.export(tmp_path / "run", tmp_path / "tuned")
     whole = replace(model, context=32, max_positions=None)
     assert diamond.read_transformer(tmp_path / "tuned") == whole
+
+
+def test_an_adapter_finds_its_base_from_anywhere(tune, base, tmp_path) -> None:
+    diamond.export(tune(), tmp_path / "out", adapter=True)
+    config = json.loads((tmp_path / "out/adapter_config.json").read_text())
+    assert config["base_model_name_or_path"] == str(base.resolve())

@@ -1,0 +1,72 @@
+"""Gives `labels` and `attention_mask` the meaning that they have in `transformers`.
+
+There a label stands at its token's position. A target here is the token that follows.
+"""
+
+from typing import Any
+
+import numpy as np
+
+from diamond.dsl.vocabulary.imported import Imported
+from diamond.dsl.vocabulary.losses import CrossEntropy, Loss
+from diamond.dsl.vocabulary.models import Model, Transformer
+from diamond.runtime.data.blocks import BlockRows
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.failures import DataError
+
+LABELS, MASK = "labels", "attention_mask"
+IGNORE = "`loss = cross_entropy(ignore = -100)`"
+
+
+def align_tokens(
+    x: Any, y: Any, mask: Any, name: str, model: Model | None, loss: Loss, log: LogFn
+) -> tuple[Any, Any]:
+    """Returns inputs that need no mask, and their targets, which are called `name`."""
+    has_tokens = len(x.shape) == 2 and x.dtype.kind in "iu" and len(x)
+    if not (has_tokens and isinstance(model, Transformer | Imported)):
+        if mask is not None:
+            log(f"warning: the model does not get `{MASK}`: use `diamond.dataset`")
+        return x, y
+    if mask is not None and (mask.shape != x.shape or not np.isin(mask, (0, 1)).all()):
+        raise DataError(f"`{MASK}` must have a 0 or a 1 for each token of the inputs")
+    if x.shape != y.shape:  # An imported classifier takes -1 for padding.
+        return x if mask is None else np.where(mask, x.astype(np.int32), -1), y
+    ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
+    shifts = isinstance(loss, CrossEntropy) and _needs_shift(x, y, name, ignore, log)
+    if mask is not None and (shifts or np.any(mask[:, 1:] > mask[:, :-1])):
+        if np.count_nonzero(np.diff(mask, prepend=0, append=0), axis=1).max() > 2:
+            raise DataError(f"`{MASK}` has zeros amid a row's tokens: pad at its ends")
+        if np.any(y[mask == 0] != ignore):
+            raise DataError(
+                f"`{name}` counts targets where `{MASK}` is 0: set them to -100, and "
+                f"use {IGNORE}"
+            )
+        # No token attends to a later one, so padding on the right needs no mask.
+        order = np.argsort(mask == 0, axis=1, kind="stable")
+        x, y = (np.take_along_axis(array, order, 1) for array in (x, y))
+    if shifts:
+        y = np.column_stack([y[:, 1:].astype(np.int32), np.full(len(y), ignore, "i4")])
+    return x, y
+
+
+def _needs_shift(x: Any, y: Any, name: str, ignore: int | None, log: LogFn) -> bool:
+    """Tells by the values, since some users have shifted their `labels` themselves."""
+    is_lazy = isinstance(y, BlockRows)
+    if is_lazy or isinstance(x, BlockRows):
+        x, y = (array[np.arange(min(len(x), 256))] for array in (x, y))
+    counts = (y >= 0) & (y != ignore)
+    same, following = counts & (y == x), (counts & (y == np.roll(x, -1, 1)))[:, :-1]
+    are_inputs = same.sum() > counts.sum() / 2 and same[:, :-1].sum() > following.sum()
+    if name != LABELS or not are_inputs:
+        if are_inputs or (name == LABELS and following.sum() < counts.sum() / 2):
+            log(
+                f"warning: the targets `{name}` are not the next tokens, and are "
+                f"trained as they are: only `{LABELS}` that copy the inputs are shifted"
+            )
+        return False
+    if is_lazy:
+        raise DataError(f"`{name}` is too large to shift: store the next tokens in it")
+    if ignore is None:
+        raise DataError(f"`{name}` has no target for the last token: use {IGNORE}")
+    log(f"`{name}` is shifted by one token, as in `transformers`")
+    return True
