@@ -53,7 +53,7 @@ from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
-from diamond.runtime.weights.start import start_from_weights
+from diamond.runtime.weights.imported import open_imported, start_model
 
 
 def load(path: str | Path, overrides: str | Sequence[str] = ()) -> Scheme:
@@ -176,10 +176,10 @@ def compile(
     # Lengths in epochs can only be converted to steps once the dataset size is known.
     scheme = convert_epochs(scheme, data)
     user_parts = UserParts(model, loss, optimizer, metrics, forward).with_plugins(
-        scheme
+        scheme, open_imported(scheme, root)
     )
     task = user_parts.make_task(scheme, data, shapes, read_batch, template)
-    task = start_from_weights(task, scheme, root)
+    task = start_model(task, user_parts.model, scheme, root, warnings.warn)
     return build_program(scheme, task, shapes, devices, overlap=overlap)
 
 

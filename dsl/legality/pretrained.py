@@ -10,6 +10,9 @@ from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
+from diamond.dsl.vocabulary.imported import (
+    get_folder,
+)
 from diamond.dsl.vocabulary.parallelism import Ensemble
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -17,8 +20,17 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
     """Rejects weights outside the scheme's directory, and pretrained ensembles."""
-    weights_file = scheme.train.pretrained
-    setting_path = ("train", "pretrained")
+    yield from _check_weights(scheme, scheme.train.pretrained, "train", "pretrained")
+
+
+def check_imported_folder(scheme: Scheme) -> Iterator[Finding]:
+    """Holds an imported model to the same rules."""
+    yield from _check_weights(scheme, get_folder(scheme.model), "model", "folder")
+
+
+def _check_weights(
+    scheme: Scheme, weights_file: str | None, *setting_path: str
+) -> Iterator[Finding]:
     if weights_file is None:
         return
     if reason := find_path_problem(weights_file):
@@ -31,7 +43,7 @@ def check_pretrained_weights(scheme: Scheme) -> Iterator[Finding]:
             f"the members of `ensemble over {axis.name}` would all start from "
             f"`{weights_file}` and end up nearly identical",
             setting_path,
-            help="remove `pretrained`",
+            help="remove `pretrained`" if "train" in setting_path else "use `replicas`",
             labels=((("parallelism", axis.name), "the ensemble"),),
             is_unbuilt=True,
         )

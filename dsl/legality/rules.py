@@ -229,6 +229,7 @@ def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
 def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     """Lazy version of `check_legality`, for callers that may stop early."""
     yield from sums.check_other_models(scheme)
+    yield from pretrained.check_imported_folder(scheme)
     # Plugins are opaque here, so treat them like parts supplied from Python.
     scheme = drop_plugins(scheme)
     # The other rules compare axes and phases pairwise and would be too slow.

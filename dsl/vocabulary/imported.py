@@ -8,6 +8,15 @@ from diamond.dsl.vocabulary.arguments import Term, arg
 
 GRAPH_FILE = "graph.json"
 PREPROCESSING_FILE = "preprocessing.json"
+REQUIRED_FILES = (GRAPH_FILE, PREPROCESSING_FILE, "model.safetensors")
+_SETTINGS = "config generation_config preprocessor_config tokenizer_config"
+# No other file of a folder is read, kept or sent.
+MAX_FILE_BYTES = {
+    **dict.fromkeys((GRAPH_FILE, PREPROCESSING_FILE, "tokenizer.json"), 2**26),
+    **dict.fromkeys(("special_tokens_map.json", "chat_template.jinja"), 2**26),
+    **{f"{name}.json": 2**26 for name in _SETTINGS.split()},
+    "model.safetensors": 2**40,
+}
 KEPT_FOLDER = "imported"  # in a run directory, with all files but the weights
 _FILTERS = ("nearest", "box", "bilinear", "hamming", "bicubic", "lanczos")
 _SIDES: dict[str, Any] = {"minimum": 1, "maximum": 8192}
@@ -18,6 +27,11 @@ class Imported(Term):
     """A pretrained PyTorch model that `diamondc import` has turned into a graph."""
 
     folder: str = arg("the directory that the import wrote, relative to the scheme")
+
+
+def get_folder(model: object) -> str | None:
+    """Returns the folder of an imported model, or None for any other."""
+    return model.folder if isinstance(model, Imported) else None
 
 
 @record

@@ -73,3 +73,7 @@ class Policy(Term):
         default=None,
         minimum=1,
     )
+    models: tuple[str, ...] | None = arg(
+        "digests of the imported models that a scheme may train; by default, any model",
+        default=None,
+    )

@@ -42,6 +42,7 @@ def check(
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     with freeze_imports():
+        from diamond.dsl.check.imported import check_imported_files
         from diamond.dsl.check.pretrained_files import check_pretrained_files
         from diamond.dsl.diagnostics.render import to_json
         from diamond.dsl.load import load_source
@@ -58,8 +59,9 @@ def check(
             results.append((error.diagnostics, error.source))
         else:
             violations = find_policy_violations(scheme, source_map, policy)
-            missing = check_pretrained_files(scheme, Path(file).parent)
-            warnings += tuple(map(source_map.locate, missing))
+            for find_missing in (check_imported_files, check_pretrained_files):
+                missing = find_missing(scheme, Path(file).parent)
+                warnings += tuple(map(source_map.locate, missing))
             results.append((warnings + violations, file_source))
     exit_code = max(get_exit_code(diagnostics) for diagnostics, _ in results)
     # JSON is the command's result and goes to stdout. Text diagnostics go to stderr.

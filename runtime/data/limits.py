@@ -21,6 +21,10 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.policy import check_data_kind, count_update_steps
 from diamond.dsl.legality.timeline import iter_segments
 from diamond.dsl.vocabulary.data import Arrays, Data, Images, Text, get_path_arguments
+from diamond.dsl.vocabulary.imported import (
+    MAX_FILE_BYTES,
+    get_folder,
+)
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
@@ -31,6 +35,10 @@ from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Dataset, concat_batches, no_log
+from diamond.runtime.data.model_folder import (
+    check_pinned,
+    list_model_files,
+)
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
 from diamond.runtime.data.sampling import Integers, make_fast_permutation
@@ -133,7 +141,7 @@ class DataLimits:
         if not lists:
             return
         real_root = self.root.resolve()
-        for path in (*paths, *self._list_pretrained_files()):
+        for path in (*paths, *self._list_pretrained_files(), *self._list_model_files()):
             names = [path.relative_to(self.root)]
             # Only weights and tokenizers may be links that lead outside, as into the
             # cache of Hugging Face. Their readers see to that.
@@ -283,6 +291,11 @@ class DataLimits:
         num_steps = min(map(count_update_steps, segments), default=1)
         return num_steps * int(getattr(self.scheme.data, "batch", 0)) // axis.size
 
+    def _list_model_files(self) -> list[Path]:
+        folder = get_folder(self.scheme.model)
+        paths = [self.root / folder / x for x in MAX_FILE_BYTES] if folder else []
+        return [path for path in paths if path.exists()]
+
     def _list_pretrained_files(self) -> list[Path]:
         if self.scheme.train.pretrained is None:
             return []
@@ -309,6 +322,9 @@ def make_limits(
     for policy in policies:
         for finding in check_data_kind(scheme, policy):
             raise DataError(f"{finding.message}: use {finding.expected}")
+    if any(policy.models is not None for policy in policies):
+        folder = get_folder(scheme.model)
+        check_pinned(list_model_files(root, folder) if folder else {}, policies)
     return DataLimits(scheme, root, tuple(policies)) if policies else None
 
 

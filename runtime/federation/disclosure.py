@@ -7,6 +7,10 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.model_folder import (
+    Listing,
+    digest_model,
+)
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.policy import describe_statistics
@@ -23,7 +27,7 @@ def describe_study(
         site: This site's index.
         address: Where the coordinator is.
         preview: This site's data, and the study as if all sites had such data. None if
-            the model depends on classes that only other sites have.
+            the model depends on classes that only other sites have, or is not here.
     """
     lines = [f"{address} asks this site to train as site {site}:", ""]
     lines += _indent(emit_scheme(scheme).splitlines())
@@ -43,6 +47,17 @@ def describe_study(
     for title, section in sections.items():
         lines += [f"  {title}:", *_indent(section, 2)]
     return "\n".join(lines)
+
+
+def describe_model(listing: Listing, whereabouts: str) -> str:
+    """Returns a paragraph to follow `describe_study`, if the model is imported."""
+    size = format_bytes(sum(size for size, _ in listing.values()))
+    lines = (
+        f"\n\nthe imported model has {size} in {len(listing)} files, {whereabouts}",
+        f"digest: {digest_model(listing)}",
+        "a crafted model can make updates reveal examples: agree only if you trust it",
+    )
+    return "\n  ".join(lines) if listing else ""
 
 
 _WITHOUT_PREVIEW = (

@@ -35,6 +35,8 @@ def _select_inputs(study: Study) -> dict[str, Any]:
     """Returns what `predict` needs beside the model, and all sites have in common."""
     session = study.session
     names = {*session.data.fingerprint.preprocessing, CALL} - {"reading"}
+    if "tokenizer.json" in session.model_files:  # It is the coordinator's own.
+        names.discard("tokenizer")
     return {name: value for name, value in session.inputs.items() if name in names}
 
 

@@ -15,10 +15,18 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.imported import (
+    get_folder,
+)
 from diamond.runtime.console.progress import Progress
+from diamond.runtime.data.limits import DataLimits
+from diamond.runtime.data.model_folder import (
+    Listing,
+    check_pinned,
+)
 from diamond.runtime.failures import SetupError, explain_out_of_memory
-from diamond.runtime.federation import farewell, protocol
-from diamond.runtime.federation.disclosure import describe_study
+from diamond.runtime.federation import farewell, model_transfer, protocol
+from diamond.runtime.federation.disclosure import describe_model, describe_study
 from diamond.runtime.federation.guard import FinishedError, GuardedLink, require
 from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.model_store import ModelStore
@@ -119,6 +127,8 @@ class _Site:
         if not self._file.bytes:  # No connection has counted the enrolment.
             self.meter.reserve(HANDSHAKE_BYTES)
         self._text = ""  # of the scheme
+        self._listing: Listing = {}
+        self._may_fetch = False
         self._study: Study | None = None
         self._max_bytes = 0  # in the arrays of a message from the coordinator
 
@@ -203,6 +213,10 @@ class _Site:
         for name in sorted(plugins.keys() | own.keys()):
             if plugins.get(name) != own.get(name):
                 raise SetupError(_describe_plugin(clean_text(name), plugins, own))
+        self._listing = model_transfer.parse_listing(offer.header.get("model"))
+        # Consent covers the files, whether or not the coordinator has marked its text.
+        text = model_transfer.mark_scheme(text, self._listing)
+        self._may_fetch &= text == self._text
         if self._study is not None and text != self._text:
             raise SetupError(
                 "the coordinator now serves another scheme; join again to see it"
@@ -210,6 +224,23 @@ class _Site:
         if self._file.accepted != _digest(text):
             self._file.result = None
         self._text, self._file.run = text, run
+
+    def _obtain_files(self, link: Link, scheme: Scheme) -> None:
+        """Sees that the site has an imported model. No data has been opened yet."""
+        root, listing, site = self._options.root, self._listing, self._identity.site
+        folder, policies = get_folder(scheme.model), (*self.meter.policies.values(),)
+        require(bool(folder) == bool(listing), "the use of other files as the model")
+        check_pinned(listing, policies)
+        if not folder or model_transfer.has_model(root, folder, listing):
+            return
+        path = root / folder
+        DataLimits(scheme, root, policies).check_files(path / name for name in listing)
+        text = describe_study(scheme, site, self._identity.address, None)
+        text += describe_model(listing, f"to be fetched into {str(path)!r}")
+        text += "\n  exact figures follow, and nothing about the data leaves until then"
+        self._options.ask_consent(text, self._may_fetch)
+        self._may_fetch, self._max_bytes = True, model_transfer.PIECE_BYTES
+        model_transfer.fetch_model(link, path, listing, site, self._progress.note)
 
     def _prepare(self, link: Link) -> Study:
         """Agrees on the study, and compiles it."""
@@ -219,12 +250,14 @@ class _Site:
         require(site < scheme.mesh[0].size, f"a scheme that has no site {site}")
         policies = collect_policies(scheme, self._run.path, options.policies)
         self.meter.policies = policies
+        self._obtain_files(link, scheme)
         setup = SiteSetup(
             scheme, site, options.root, policies, bool(options.policies), note
         )
 
         def ask_consent(preview: Preview) -> None:
             text = describe_study(scheme, site, self._identity.address, preview)
+            text += describe_model(self._listing, "which this site has")
             options.ask_consent(text, self._file.accepted == _digest(self._text))
             self._file.accepted = _digest(self._text)
             self._file.write(self._run.path)

@@ -1,7 +1,8 @@
 """The messages between a site and its coordinator, around those of the rounds.
 
     site sends      coordinator replies
-    HELLO           SCHEME: its text, and the digests of its plugins
+    HELLO           SCHEME: its text, and the digests of its plugins and model files
+    FETCH           FILE, with a piece of an imported model that the site lacks
     SCAN            GATHERED, with every site's statistics or classes (for own files)
     SUMMARY         GATHERED, with every site's counts and shapes
     READY           instructions, as in `islands/rounds/protocol.py`
@@ -33,6 +34,7 @@ from diamond.runtime.failures import (
 
 HELLO, SCHEME = "hello", "scheme"
 SCAN, SUMMARY, GATHERED = "scan", "summary", "gathered"
+FETCH, FILE = "fetch", "file"
 SUMS = "sums"
 HAS_MODEL, SEND_MODEL = OFFERS = "has model", "send model"
 MODEL, DECLINE = "model", "decline"

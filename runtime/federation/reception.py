@@ -13,6 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Scheme, Table
+from diamond.runtime.data.model_folder import (
+    Listing,
+)
 from diamond.runtime.data.site_encodings import (
     check_encoding,
     compare_encodings,
@@ -27,6 +30,7 @@ from diamond.runtime.federation.expectations import (
     accept_any,
     check_finite,
 )
+from diamond.runtime.federation.model_transfer import expect_fetch, read_piece
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.record import Record
@@ -72,11 +76,14 @@ class Reception:
 
     Attributes:
         hub: The listening port. The caller sets it, as the hub needs `check`.
+        listing: The files in `model_folder` that sites may fetch. The caller sets both.
         guests: The open connections, by number.
         record: Also for those that serve the sites later, like `note`.
     """
 
     hub: Hub
+    model_folder: Path
+    listing: Listing
 
     def __init__(
         self,
@@ -167,9 +174,18 @@ class Reception:
                 self.note(f"site {guest.site} has connected")
                 again = [EXPECT_READY] if self.record.gathered else []
                 guest.owed.expect_one_of(self._questions[0], *again)
-                header = {"text": self.record.scheme, "run": self.record.run}
-                header |= {"kind": protocol.SCHEME}
+                header: dict[str, Any] = {"kind": protocol.SCHEME}
+                header |= {"text": self.record.scheme, "run": self.record.run}
+                if self.listing:
+                    header["model"] = self.listing
+                    guest.owed.allow(expect_fetch(self.listing))
                 self.send(guest, Message({**header, "plugins": self._plugins}))
+            case {"kind": protocol.FETCH, "name": name, "start": start, "token": token}:
+                if not token:
+                    self.note(f"site {guest.site} fetches the model")
+                piece = read_piece(self.model_folder / name, start)
+                guest.owed.allow(expect_fetch(self.listing, piece.header["token"]))
+                self.send(guest, piece)
             case {"kind": protocol.SCAN | protocol.SUMMARY as kind, "value": value}:
                 self._check_value(kind, guest.site, value)
                 self._values[kind][guest.site], guest.awaits = value, kind

@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import identity
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
-from diamond.runtime.federation import protocol
+from diamond.runtime.federation import model_transfer, protocol
 from diamond.runtime.federation.handover import Handover
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.hub import Hub
@@ -42,6 +42,7 @@ from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.run_store import WAY_OUT, describe_session
 from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.weights.imported import open_imported
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,9 +85,12 @@ def serve_sites(
     num_sites = scheme.mesh[0].size
     min_sites = _choose_min_sites(scheme, options.min_sites)
     num_to_start = options.min_sites or num_sites
+    model = open_imported(scheme, options.root)
+    folder, listing = (model.folder, model.listing) if model else ("", {})
+    text = model_transfer.mark_scheme(emit_scheme(scheme), listing)
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(open_run(options.run_dir, scheme.name))
-        record, study = _open_record(scheme, run, options, progress)
+        record, study = _open_record(scheme, text, run, options, progress)
         authority = Authority.create(
             run.path, name=scheme.name, num_sites=num_sites, address=options.listen
         )
@@ -94,6 +98,7 @@ def serve_sites(
         reception = Reception(
             scheme, record, run.path, options.plugins, num_to_start, progress.note
         )
+        reception.model_folder, reception.listing = options.root / folder, listing
         reception.hub = stack.enter_context(
             Hub(
                 authority,
@@ -148,10 +153,14 @@ def _choose_min_sites(scheme: Scheme, wanted: int | None) -> int:
 
 
 def _open_record(
-    scheme: Scheme, run: RunDirectory, options: ServeOptions, progress: Progress
+    scheme: Scheme,
+    text: str,
+    run: RunDirectory,
+    options: ServeOptions,
+    progress: Progress,
 ) -> tuple[Record, Study | None]:
     """Returns the record for serving `scheme`, and its study once sites have come."""
-    record, text = read_record(run.path), emit_scheme(scheme)
+    record = read_record(run.path)
     if not record.scheme and run.list_saved_steps():
         raise SetupError(f"{run.path} has a run that was not served; {WAY_OUT}")
     if text != record.scheme:

@@ -207,7 +207,8 @@ class Study:
         """Identifies the scheme, with epochs as steps, and the shapes of its state."""
         text = emit_scheme(self.session.scheme) + repr(self.list_common(self.num_steps))
         text += "".join(map(str, self._course))  # Devices may round a rate differently.
-        return hashlib.sha256(text.encode()).hexdigest()
+        files = b"".join(self.session.model_files.values())
+        return hashlib.sha256(text.encode() + files).hexdigest()
 
     @cached_property
     def start_sketch(self) -> list[float]:

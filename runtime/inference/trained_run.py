@@ -4,6 +4,7 @@
 original devices, because the checkpoint includes the training configuration.
 """
 
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,12 +17,14 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
 from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.imported import KEPT_FOLDER, Imported
 from diamond.dsl.vocabulary.models import Clicks, Transformer
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import read_saved_scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
+from diamond.runtime.graphs.module import GraphModule
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.models.adapters import merge_adapters
 from diamond.runtime.models.functional import FunctionalModule, ModuleFactory
@@ -38,6 +41,7 @@ from diamond.runtime.tasks.front_ends import convert_for_inference, make_plugin_
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import extract_evaluations, is_saved, read_records
 from diamond.runtime.training.saved_weights import read_weights
+from diamond.runtime.weights.imported import read_graph
 from diamond.runtime.weights.safetensors import Tensors
 
 UserModel = nnx.Module | ModuleFactory
@@ -158,6 +162,8 @@ def build_model(
         )
     elif isinstance(config, PluginModel):
         model = make_plugin_model(config, scheme.train.seed)
+    elif isinstance(config, Imported):
+        model = partial(GraphModule, read_graph(run.directory / KEPT_FOLDER))
     elif isinstance(config, Transformer):
         vocab_size = len(tensors["embed"])
         experts = find_experts(scheme)

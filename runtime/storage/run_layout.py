@@ -9,6 +9,7 @@ metrics.jsonl   training losses and evaluations
 sent.json       bytes sent in the last 24 hours, if the run has a daily quota
 site.json       at a site of a served run, its consent and its count of bytes
 inputs.json     preprocessing and pretrained-model files, for inference and export
+imported/       the files of a model that is a graph, without its weights
 checkpoints/    saved training states
 blocks/         checksums of the blocks read from large data files
 profile/        JAX's traces of a few steps, from `--profile`
@@ -25,6 +26,12 @@ from typing import Any
 
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.evaluation import Patience
+from diamond.dsl.vocabulary.hugging_face import SINGLE_FILE
+from diamond.dsl.vocabulary.imported import (
+    GRAPH_FILE,
+    KEPT_FOLDER,
+    MAX_FILE_BYTES,
+)
 from diamond.runtime.failures import wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
@@ -146,12 +153,23 @@ class RunDirectory:
         with wrap_os_errors(f"{self.path} cannot be used: `{RUN_INFO_FILE}`"):
             files.write_atomic(self.path, RUN_INFO_FILE, text.encode())
 
-    def write_inputs(self, inputs: Mapping[str, Any]) -> None:
-        """Saves the JSON-serializable `Session.inputs`, unless it is empty.
+    def write_inputs(
+        self, inputs: Mapping[str, Any], model_files: Mapping[str, bytes] | None = None
+    ) -> None:
+        """Saves `Session.inputs` and `Session.model_files`, unless they are empty.
 
         Raises:
             SetupError: If writing fails.
         """
+        folder = self.path / KEPT_FOLDER
+        if model_files or (model_files is not None and (folder / GRAPH_FILE).exists()):
+            with wrap_os_errors(f"{folder} cannot be written"):
+                files.make_directory(folder)
+                for name, data in model_files.items():
+                    files.write_atomic(folder, name, data)
+                # A start that saved no checkpoint may have had another model.
+                for name in MAX_FILE_BYTES.keys() - {*model_files, SINGLE_FILE}:
+                    (folder / name).unlink(missing_ok=True)
         if inputs:
             text = json.dumps(inputs) + "\n"
             with wrap_os_errors(f"{self.path / INPUTS_FILE} cannot be written"):

@@ -2,11 +2,16 @@
 
 import importlib.util
 import sys
+from collections.abc import Mapping
 from typing import Any
 
 from diamond.dsl.vocabulary.data import Digits, Images
+from diamond.dsl.vocabulary.imported import GRAPH_FILE
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.graphs.graph_file import format_model
+from diamond.runtime.graphs.module import GraphModule
+from diamond.runtime.tasks.imported import ImportedModel
 
 
 def is_torch_module(value: object) -> bool:
@@ -24,6 +29,13 @@ def make_plugin_model(term: PluginModel, seed: int) -> Any:
     with torch.random.fork_rng(devices=[]):  # All processes need the same weights.
         torch.manual_seed(seed)
         return term.function(**term.arguments())
+
+
+def collect_model_files(model: object) -> Mapping[str, bytes]:
+    """Returns what a run keeps of a model in `KEPT_FOLDER`."""
+    if isinstance(model, GraphModule):
+        return {GRAPH_FILE: format_model(model.graph_model)}
+    return model.files if isinstance(model, ImportedModel) else {}
 
 
 def convert_for_training(

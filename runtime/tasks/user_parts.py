@@ -21,10 +21,14 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import Dataset
+from diamond.runtime.data.model_folder import (
+    digest_model,
+)
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.decomposition import ReadBatch
 from diamond.runtime.tasks.front_ends import convert_for_training, make_plugin_model
+from diamond.runtime.tasks.imported import ImportedModel
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.random_draws import check_random_draws
 from diamond.runtime.tasks.task import make_task
@@ -59,9 +63,11 @@ class UserParts:
     metrics: Mapping[str, UserMetric] | None = None
     forward: Forward | None = None
 
-    def with_plugins(self, scheme: Scheme) -> "UserParts":
+    def with_plugins(
+        self, scheme: Scheme, imported: ImportedModel | None
+    ) -> "UserParts":
         """Fills unset fields with the scheme's plugins, and converts PyTorch's."""
-        model, loss = self.model, self.loss
+        model, loss = imported if self.model is None else self.model, self.loss
         if model is None and isinstance(scheme.model, PluginModel):
             model = make_plugin_model(scheme.model, scheme.train.seed)
         if loss is None and isinstance(scheme.train.loss, PluginLoss):
@@ -107,6 +113,8 @@ class UserParts:
             )
         if self.loss is None:
             inputs = _find_inputs(template, shapes)
+            if data is not None and isinstance(self.model, ImportedModel):
+                self.model.check_outputs(data, scheme.train.loss)
             task = build(scheme, optimizer=self.optimizer, inputs=inputs)
             if self.model is not None:
                 _check_batch(task, shapes)
@@ -143,7 +151,9 @@ class UserParts:
         name, and an optimizer by the tree structure of its state.
         """
         fields = {}
-        if self.model is not None:
+        if isinstance(self.model, ImportedModel):
+            fields["model"] = f"imported {digest_model(self.model.listing)}"
+        elif self.model is not None:
             fields["model"] = inspect_module(self.model, describe_module)
         # A plugin loss is already recorded, with its arguments, as part of the scheme.
         loss = getattr(self.loss, "torch_loss", self.loss)

@@ -23,7 +23,7 @@ from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.user_parts import UserParts
-from diamond.runtime.weights.start import start_from_weights
+from diamond.runtime.weights.imported import start_model
 
 
 def began_in_format_1(run_dir: Path | None, peers: Peers) -> bool:
@@ -85,11 +85,11 @@ def _check_enforceable(
         )
     # `open_present_sites` has checked the sites that it opened.
     is_checked = data is None or (isinstance(data, SiteDataset) and data.absent_sites)
-    limits = [x for each in policies for x in (each.files, each.columns, each.rows)]
+    limits = [x for p in policies for x in (p.models, p.files, p.columns, p.rows)]
     if not is_checked and any(limit is not None for limit in limits):
         raise InvalidSchemeError(
-            "the policy's `files`, `columns` and `rows` cannot be checked for data "
-            "from Python: use the scheme's `data` block, or remove these limits"
+            "the policy's `models`, `files`, `columns` and `rows` cannot be checked "
+            "for data from Python: use the scheme's `data` block, or remove them"
         )
 
 
@@ -118,4 +118,4 @@ def build_task(
     task = user_parts.make_task(
         scheme, data, data.example_shapes(), read_batch, template
     )
-    return start_from_weights(task, scheme, root, note)
+    return start_model(task, user_parts.model, scheme, root, note)

@@ -51,6 +51,7 @@ class RunStore:
         frozen_tensors: Parameters that no step changes, and that are stored once.
         may_diverge: Whether any value may be non-finite, as in a population, whose
             best member is what has to be finite.
+        model_files: Are saved with `inputs`.
         checkpoints: The underlying files. Call `wait` before reading them.
         latest_step: Step of the newest checkpoint, or None if there is none. It is on
             disk once `wait` has returned.
@@ -65,6 +66,7 @@ class RunStore:
     warn: Callable[[str], None] = warnings.warn
     frozen_tensors: Sequence[TensorSpec] = ()
     may_diverge: bool = False
+    model_files: Mapping[str, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         # The write exchanges messages while the training loop exchanges its own.
@@ -181,7 +183,9 @@ class RunStore:
         """Saves the preprocessing, once. It must be that of the latest checkpoint."""
         if not self._has_saved_inputs:
             self._has_saved_inputs = True
-            self._write_peers.run_on_first(lambda: self.run.write_inputs(self.inputs))
+            self._write_peers.run_on_first(
+                lambda: self.run.write_inputs(self.inputs, self.model_files)
+            )
 
     def check_finite(self, state: Any) -> None:
         """Raises `NonFiniteError` if the state has a NaN or infinity on any rank."""
@@ -221,6 +225,5 @@ def open_store(
     meta, fingerprint = describe_session(session, layout), session.data.fingerprint
     frozen = engine.frozen_tensors if engine else find_frozen_tensors(session.plan)
     may_diverge = engine is not None and engine.may_diverge
-    return RunStore(
-        run, fingerprint, meta, session.inputs, session.peers, warn, frozen, may_diverge
-    )
+    rest = session.peers, warn, frozen, may_diverge, session.model_files
+    return RunStore(run, fingerprint, meta, session.inputs, *rest)

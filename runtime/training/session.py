@@ -59,17 +59,19 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.policy import describe_metrics, describe_statistics
 from diamond.runtime.processes import ALONE, Peers, placement
-from diamond.runtime.processes.peers import check_same_settings
+from diamond.runtime.processes.peers import check_same_settings, fail_together
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.sums.build import make_passes
 from diamond.runtime.sums.columns import COLUMNS
 from diamond.runtime.sums.explain import describe_passes, rewrite_equations
 from diamond.runtime.sums.passes import Passes
+from diamond.runtime.tasks.front_ends import collect_model_files
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.loading import began_in_format_1, build_task, load_data
 from diamond.runtime.training.options import check_options, count_mesh_devices
+from diamond.runtime.weights.imported import open_imported
 from diamond.runtime.weights.pretrained_files import describe_pretrained
 from diamond.runtime.weights.start import keep_format_1_model
 
@@ -99,6 +101,7 @@ class Session:
         counts_epochs: Whether the user gave the length of the run in epochs.
         has_user_metrics: Whether evaluations call functions of the user.
         passes: The host's part of each step, if the model learns by sums.
+        model_files: What the run keeps of a model that is a graph.
     """
 
     scheme: Scheme
@@ -113,6 +116,7 @@ class Session:
     counts_epochs: bool = False
     has_user_metrics: bool = False
     passes: Passes | None = None
+    model_files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @property
     def regime(self) -> Regime:
@@ -309,6 +313,8 @@ def open_session(
             "`quorum` has no effect in a single program, where no replica can be late: "
             "it applies under `diamondc launch --engine actors`"
         )
+    with fail_together(peers):
+        imported = open_imported(scheme, root)
     is_format_1 = began_in_format_1(run_dir, peers)
     with format_1.activate(is_format_1):
         scheme = keep_format_1_model(scheme, root, note)
@@ -343,7 +349,7 @@ def open_session(
         prepare_devices()
 
     with wrap_value_errors(), format_1.activate(is_format_1):
-        user_parts = user_parts.with_plugins(scheme)
+        user_parts = user_parts.with_plugins(scheme, imported)
         inputs, passes = dict(data.fingerprint.preprocessing), None
         if regime.has_gradients:
             task = build_task(scheme, root, data, template, user_parts, note)
@@ -382,6 +388,7 @@ def open_session(
             counts_epochs=counts_epochs,
             has_user_metrics=bool(user_parts.metrics),
             passes=passes,
+            model_files=collect_model_files(user_parts.model),
         )
         if overlap and not (has_twins and can_overlap(session.plan)):
             raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)

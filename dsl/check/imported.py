@@ -1,0 +1,44 @@
+"""Tells whether a folder is one that `diamondc import` wrote, without reading it."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+from diamond.dsl.legality.data import find_path_problem
+from diamond.dsl.legality.finding import Finding
+from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.dsl.vocabulary.imported import GRAPH_FILE, REQUIRED_FILES, get_folder
+from diamond.dsl.vocabulary.scheme import Scheme
+
+
+def advise_import(name: str) -> str:
+    """Returns the way from a folder of `transformers` or timm to a scheme."""
+    to = f"{Path(name).name}-imported"
+    command = shlex.join(["diamondc", "import", name, "--to", to])
+    return f'run `{command}`, and write `model imported {{ folder = "{to}" }}`'
+
+
+def find_import_problem(root: Path, name: str) -> tuple[str, str] | None:
+    """Says what a folder lacks and what to do, or returns None."""
+    if reason := find_path_problem(name):
+        return f"`{name}` {reason}", "use a folder in the scheme's directory"
+    missing = [x for x in REQUIRED_FILES if not os.path.lexists(root / name / x)]
+    advice = f"write it with `diamondc import FOLDER --to {shlex.quote(name)}`"
+    if not os.path.lexists(root / name):
+        if name.count("/") == 1:
+            fetch = shlex.join(["hf", "download", name, "--local-dir", name])
+            advice += f"; for a model of the hub, `{fetch}`, then {advise_import(name)}"
+        return f"`{name}` does not exist", advice
+    if GRAPH_FILE in missing and os.path.lexists(root / name / CONFIG):
+        return f"`{name}` has not been imported", advise_import(name)
+    return (f"`{name}` has no `{missing[0]}`", advice) if missing else None
+
+
+def check_imported_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
+    """Only warns, since a site may check a scheme before it has the model."""
+    if (name := get_folder(scheme.model)) and (
+        found := find_import_problem(root, name)
+    ):
+        place = ("model", "folder")
+        yield Finding("D150", found[0], place, help=found[1], severity="warning")

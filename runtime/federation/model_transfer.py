@@ -1,0 +1,123 @@
+"""Brings the files of an imported model from the coordinator to a site."""
+
+import os
+import re
+import secrets
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.vocabulary.imported import MAX_FILE_BYTES, REQUIRED_FILES
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.model_folder import Listing, digest_model, list_model_files
+from diamond.runtime.data.paths import is_hidden
+from diamond.runtime.failures import SetupError, format_reason
+from diamond.runtime.federation.expectations import Expected
+from diamond.runtime.federation.guard import list_layouts, require
+from diamond.runtime.federation.protocol import FETCH, FILE, is_count
+from diamond.runtime.islands.messages import Message
+from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.storage import files
+
+PIECE_BYTES = 4 * 2**20
+
+
+def mark_scheme(text: str, listing: Listing) -> str:
+    """Adds a model's digest as a comment, so that other files make another scheme."""
+    return f"{text}\n# {digest_model(listing)}\n" if listing else text
+
+
+def expect_fetch(listing: Listing, token: str = "") -> Expected:
+    """Returns a request. It quotes the last piece's token, so that none pile up."""
+    fields = {"name": list(listing).__contains__, "start": is_count, "token": token}
+    return Expected(FETCH, fields)
+
+
+def read_piece(path: Path, start: int) -> Message:
+    """Answers a request, or raises `ValueError` with a phrase about the site."""
+    try:
+        with path.open("rb") as file:
+            piece = np.frombuffer(os.pread(file.fileno(), PIECE_BYTES, start), np.uint8)
+    except OSError as error:
+        raise ValueError(f"cannot get `{path.name}`: {error.strerror}") from error
+    return Message({"kind": FILE, "token": secrets.token_hex(8)}, [piece])
+
+
+def parse_listing(value: Any) -> Listing:
+    """Reads the files that a coordinator offers, or raises `PolicyError`."""
+    listing = {}
+    for name, entry in value.items() if type(value) is dict else ():
+        match entry:
+            case [size, str(digest)] if re.fullmatch("[0-9a-f]{64}", digest):
+                if is_count(size, MAX_FILE_BYTES.get(name, -1)):
+                    listing[name] = size, digest
+    is_sound = listing.keys() >= {*REQUIRED_FILES} and len(listing) == len(value)
+    require(value is None or is_sound, "the storing of files that are no model's")
+    return listing
+
+
+def has_model(root: Path, folder: str, listing: Listing) -> bool:
+    """Whether a site has these files. Raises `SetupError` if it cannot get them."""
+    path = root / folder
+    if not os.path.lexists(path):
+        # Other programs obey a `config.json` in a hidden directory.
+        is_plain = not any(map(is_hidden, Path(folder).parts))
+        if is_plain and path.resolve().is_relative_to(root.resolve()):
+            return False
+        raise SetupError(f"{path} is hidden or leads outside: ask for another `folder`")
+    if (own := list_model_files(root, folder)) != listing:
+        name, _ = min(own.items() ^ listing.items())
+        raise SetupError(
+            f"{path} differs from the coordinator's model in `{name}`: move that "
+            "folder away, and join again to get the coordinator's"
+        )
+    return True
+
+
+def fetch_model(link: Link, to: Path, listing: Listing, site: int, note: LogFn) -> None:
+    """Creates the folder `to` once it is whole. A broken download goes on later."""
+    partial = to.with_name(f".{to.name}.{digest_model(listing)[:16]}.{site}.partial")
+    try:
+        files.make_directory(partial)
+        _download(link, partial, listing, note)
+        if list_model_files(partial) != listing:
+            shutil.rmtree(partial)
+            raise SetupError(
+                "the model's files arrived with another digest: join again"
+            )
+        with files.lock_directory(to.parent):  # Sites on trial may share a directory.
+            if has_model(to.parent, to.name, listing):
+                shutil.rmtree(partial)
+            else:
+                files.rename(partial, to)
+    except ConnectionError:
+        raise
+    except OSError as error:
+        raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
+
+
+def _download(link: Link, folder: Path, listing: Listing, note: LogFn) -> None:
+    total, token = sum(size for size, _ in listing.values()), ""
+    done = sum(path.lstat().st_size for path in folder.iterdir())
+    if total - done > shutil.disk_usage(folder).free:
+        raise SetupError(
+            f"the model needs {format_bytes(total)}: make room on the disk"
+        )
+    for name, (size, _) in listing.items():
+        descriptor = files.open_regular(folder, name, os.O_WRONLY | os.O_CREAT)
+        with os.fdopen(descriptor, "ab") as file:
+            for start in range(file.tell(), size, PIECE_BYTES):
+                request = {"kind": FETCH, "name": name, "start": start, "token": token}
+                link.send(Message(request))
+                piece, length = link.receive(), min(PIECE_BYTES, size - start)
+                fits = list_layouts(piece) == [("uint8", (length,))]
+                require(piece.kind == FILE and fits, f"the storing of another `{name}`")
+                token = str(piece.header.get("token"))[:16]
+                done += file.write(piece.arrays[0].data)
+                if 10 * done // total > 10 * (done - length) // total:
+                    note(f"model: got {format_bytes(done)} of {format_bytes(total)}")
+            file.flush()
+            files.sync(descriptor)

@@ -1,0 +1,45 @@
+"""An imported model, as a factory of modules like those of plugins."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from flax import nnx
+
+from diamond.dsl.vocabulary.imported import (
+    Preprocessing,
+)
+from diamond.dsl.vocabulary.losses import Loss, has_numeric_targets
+from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.data.model_folder import Listing
+from diamond.runtime.graphs.graph import GraphModel
+from diamond.runtime.graphs.module import GraphModule
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class ImportedModel:
+    """Makes a module of zeros, into which `start_model` loads the weights."""
+
+    folder: str
+    listing: Listing
+    files: Mapping[str, bytes]  # all but the weights
+    graph: GraphModel
+    preprocessing: Preprocessing
+
+    def __call__(self, rngs: nnx.Rngs) -> GraphModule:
+        """Builds the module."""
+        return GraphModule(self.graph, rngs)
+
+    def check_outputs(self, data: Dataset, loss: Loss) -> None:
+        """Raises `ValueError` unless the model has the outputs that the data needs."""
+        needed, own = data.num_classes, self.preprocessing.classes
+        if has_numeric_targets(loss):
+            needed = math.prod(data.example_shapes()["y"].shape[1:])
+        advice = f"run `diamondc import` again with `--classes {needed}`"
+        if self.preprocessing.task == "language":  # Vocabularies are often padded.
+            needed, advice = max(needed or 0, own), "use the model's own tokenizer"
+        if needed not in (None, own):
+            raise ValueError(
+                f"`{self.folder}` has {own:,} outputs, but the data needs {needed:,}: "
+                + advice
+            )

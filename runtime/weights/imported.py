@@ -1,0 +1,109 @@
+"""Opens the folder of `model imported`, or what a run has kept of it."""
+
+import functools
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import jax.numpy as jnp
+
+from diamond.compiler.step.task import Task
+from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
+from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary.groups import find_group
+from diamond.dsl.vocabulary.hugging_face import SINGLE_FILE
+from diamond.dsl.vocabulary.imported import (
+    GRAPH_FILE,
+    MAX_FILE_BYTES,
+    PREPROCESSING_FILE,
+    get_folder,
+    parse_preprocessing,
+)
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.model_folder import list_model_files
+from diamond.runtime.failures import DataError, InvalidSchemeError, as_data_error
+from diamond.runtime.graphs.graph import GraphModel
+from diamond.runtime.graphs.graph_file import parse_model
+from diamond.runtime.storage.files import read_regular
+from diamond.runtime.tasks.imported import ImportedModel
+from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.weights.start import start_from_weights
+
+# The sessions of a sweep or a plan then share the traces of one graph.
+_parse_graph = functools.lru_cache(maxsize=2)(parse_model)
+
+
+def start_model(
+    task: Task, model: object, scheme: Scheme, root: Path, note: LogFn
+) -> Task:
+    """Like `start_from_weights`, on top of an imported model's own weights."""
+    if not isinstance(model, ImportedModel):
+        return start_from_weights(task, scheme, root, note)
+    own = Train(pretrained=str(Path(model.folder, SINGLE_FILE)))
+    base = start_from_weights(task, replace(scheme, train=own), root, note)
+    task = start_from_weights(base, scheme, root, note)
+    first, then = base.load_weights, task.load_weights
+    assert first is not None
+    assert then is not None
+    return (
+        task if then is first else task._replace(load_weights=lambda x: then(first(x)))
+    )
+
+
+def read_graph(folder: Path) -> GraphModel:
+    """Reads the graph in a run's `KEPT_FOLDER`, or raises `DataError`."""
+    with as_data_error(f"{folder / GRAPH_FILE} cannot be read", (OSError, ValueError)):
+        return _parse_graph(
+            read_regular(folder, GRAPH_FILE, MAX_FILE_BYTES[GRAPH_FILE])
+        )
+
+
+def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
+    """Reads and checks the folder of a scheme's model, if that is imported.
+
+    Raises:
+        DataError: If a file is missing, unsafe or corrupt.
+        InvalidSchemeError: If `train` has groups that the model cannot start with.
+    """
+    if (folder := get_folder(scheme.model)) is None:
+        return None
+    listing, path = list_model_files(root, folder), root / folder
+    files = {x: (path / x).read_bytes() for x in listing if x != SINGLE_FILE}
+    with as_data_error(f"{path / PREPROCESSING_FILE} cannot be read", (ValueError,)):
+        preprocessing = parse_preprocessing(files[PREPROCESSING_FILE])
+    with as_data_error(f"{path / GRAPH_FILE} cannot be read", (ValueError,)):
+        if not (graph := _parse_graph(files[GRAPH_FILE])).graphs:
+            raise ValueError("it has no operators")
+    weights = read_tensors(path / SINGLE_FILE)
+    # Before any module is built, so that a small file cannot claim huge tensors.
+    wanted = {(k, x.shape, True) for k, x in graph.tensors.items() if x.value is None}
+    found = {
+        (k, x.shape, jnp.issubdtype(x.dtype, jnp.floating)) for k, x in weights.items()
+    }
+    if wrong := sorted({ascii(name)[1:-1] for name, *_ in wanted ^ found}):
+        raise DataError(
+            f"the weights in `{folder}` do not match its graph in {format_names(wrong)}"
+            ": run `diamondc import` again"
+        )
+    model = ImportedModel(folder, listing, files, graph, preprocessing)
+    _check_groups(model, scheme.train)
+    return model
+
+
+def _check_groups(model: ImportedModel, train: Train) -> None:
+    groups = {x: find_group(train, x.replace(".", "/")) for x in model.graph.tensors}
+    new = [name for name in model.preprocessing.new if name in groups]
+    if trained := [name for name, x in groups.items() if x.anew and name not in new]:
+        raise InvalidSchemeError(
+            f"`anew` for {format_names(trained)}{NOT_BUILT}, since a graph has no "
+            "initializers: get a new head with `diamondc import --classes N`"
+        )
+    random = [name for name in new if groups[name].anew or not train.pretrained]
+    if frozen := [name.replace(".", "/") for name in random if groups[name].frozen]:
+        raise InvalidSchemeError(
+            f"the new head of `{model.folder}` would stay frozen at random values: "
+            f"train it with `groups = [group(paths = {json.dumps(frozen)})]` in "
+            "`train`, before any other group"
+        )

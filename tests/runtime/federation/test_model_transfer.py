@@ -1,0 +1,117 @@
+"""A site gets exactly the model that it has agreed to, and only once."""
+
+import shutil
+
+import pytest
+
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.data.model_folder import digest_model, list_model_files
+from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.federation import join, model_transfer
+from diamond.runtime.federation.expectations import Expectations
+from diamond.runtime.federation.model_transfer import fetch_model, has_model
+from diamond.runtime.federation.protocol import PolicyError
+from tests.helpers.imported import write_model
+from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
+
+MODEL = 'imported { folder = "base" }'
+INT8 = "consistency = local(every = 2); compression = int8"
+
+
+@pytest.fixture
+def listing(tmp_path, monkeypatch):
+    monkeypatch.setattr(model_transfer, "PIECE_BYTES", 100)
+    write_model(tmp_path / "base", classes=10, channels=1)
+    return list_model_files(tmp_path / "base")
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    headers, send = [], join.MeteredLink.send
+    monkeypatch.setattr(
+        join.MeteredLink, "send", lambda s, m: headers.append(m.header) or send(s, m)
+    )
+    return headers
+
+
+class Source:
+    def __init__(self, folder, breaks_at=None):
+        self.folder, self.breaks_at, self.asked = folder, breaks_at, []
+
+    def send(self, message):
+        if len(self.asked) == self.breaks_at:
+            raise ConnectionError
+        self.asked.append(
+            (self.folder / message.header["name"], message.header["start"])
+        )
+
+    def receive(self):
+        return model_transfer.read_piece(*self.asked[-1])
+
+
+def test_a_broken_download_leaves_no_folder_and_goes_on(tmp_path, listing):
+    first, second = Source(tmp_path / "base", 3), Source(tmp_path / "base")
+    with pytest.raises(ConnectionError):
+        fetch_model(first, tmp_path / "a/b", listing, 0, print)
+    assert not has_model(tmp_path, "a/b", listing)
+    fetch_model(second, tmp_path / "a/b", listing, 0, print)
+    assert has_model(tmp_path, "a/b", listing)
+    assert not {*first.asked} & {*second.asked}
+
+
+def test_other_files_are_neither_stored_nor_replaced(tmp_path, listing):
+    write_model(tmp_path / "own", classes=10, channels=1, seed=1)
+    with pytest.raises(SetupError, match="another digest"):
+        fetch_model(Source(tmp_path / "own"), tmp_path / "new", listing, 0, print)
+    with pytest.raises(SetupError, match=r"differs .* in `model.safetensors`"):
+        fetch_model(Source(tmp_path / "base"), tmp_path / "own", listing, 0, print)
+    assert not list(tmp_path.glob("*new*"))
+
+
+@pytest.mark.parametrize("folder", [".tool", "link/model"])
+def test_the_folder_is_visible_and_inside_the_sites(tmp_path, listing, folder):
+    (tmp_path / "base/link").symlink_to(tmp_path)
+    with pytest.raises(SetupError, match="hidden or leads outside"):
+        has_model(tmp_path / "base", folder, listing)
+
+
+@pytest.mark.parametrize(("name", "size"), [("../a", 0), ("config.json", 2**27)])
+def test_only_a_models_files_may_be_offered(listing, name, size):
+    assert model_transfer.parse_listing(listing) == listing
+    with pytest.raises(PolicyError):
+        model_transfer.parse_listing(listing | {name: [size, "0" * 64]})
+
+
+@pytest.mark.parametrize("change", [{"name": "../a"}, {"start": -1}, {"token": ""}])
+def test_only_a_models_files_may_be_asked_for(listing, change):
+    header = {"kind": "fetch", "name": "graph.json", "start": 0, "token": "t"} | change
+    with pytest.raises(ValueError, match=f"wrong `{min(change)}`"):
+        Expectations(model_transfer.expect_fetch(listing, "t")).check(header, [])
+
+
+@pytest.mark.slow
+def test_a_site_fetches_the_model_once_it_agrees(tmp_path, monkeypatch, listing, sent):
+    text = write_scheme(INT8, model=MODEL, data="digits { batch = 8 }", steps=4)
+    study, digest = Consortium(tmp_path, text, monkeypatch), digest_model(listing)
+    for name in ("all", "site1"):
+        shutil.copytree(tmp_path / "base", tmp_path / name / "base")
+
+    def attend():
+        for policy in (Policy(models=("0" * 64,)), Policy(files=("*.csv",))):
+            with pytest.raises(DataError, match="the policy's"):
+                study.join(0, policy)
+        with pytest.raises(KilledError):
+            study.join(0, ask_consent=lambda *_: kill())
+        assert {header["kind"] for header in sent} == {"hello", "fail"}
+        study.sites[0].at[2] = kill
+        return [x.result(PATIENCE) for x in study.start_sites(Policy(models=(digest,)))]
+
+    sites = study.start(attend)
+    result = study.serve()
+    sites.result(PATIENCE)
+    study.assert_equal_to_simulation(result)
+    assert not study.sites[0].at
+    assert study.coordinator.count("fetches the model") == 1
+    assert all(digest in text for text in study.shown)
+    kept = {path.name for path in (study.run_dir / "imported").iterdir()}
+    assert kept == listing.keys() - {"model.safetensors"}
