@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.vocabulary.hugging_face import CONFIG
@@ -26,9 +27,8 @@ def find_import_problem(root: Path, name: str) -> tuple[str, str] | None:
     missing = [x for x in REQUIRED_FILES if not os.path.lexists(root / name / x)]
     advice = f"write it with `diamondc import FOLDER --to {shlex.quote(name)}`"
     if not os.path.lexists(root / name):
-        if name.count("/") == 1:
-            fetch = shlex.join(["hf", "download", name, "--local-dir", name])
-            advice += f"; for a model of the hub, `{fetch}`, then {advise_import(name)}"
+        if download := advise_download(name, root):
+            advice += f"; {download}, then {advise_import(name)}"
         return f"`{name}` does not exist", advice
     if GRAPH_FILE in missing and os.path.lexists(root / name / CONFIG):
         return f"`{name}` has not been imported", advise_import(name)

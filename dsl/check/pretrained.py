@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from diamond.dsl.check.context import Context
+from diamond.dsl.check.imported import advise_import
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.data import find_path_problem
@@ -49,7 +50,8 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
         pretrained_model = replace(model, **settings)
     except (ValueError, TypeError) as error:
         message = f"cannot load `{path}` as a `transformer`: {error}"
-        ctx.report("D150", message, pretrained_span)
+        advice = advise_import(path) if "`model_type" in message else None
+        ctx.report("D150", message, pretrained_span, help=advice)
         return scheme
     # Only settings that the user wrote can conflict, and only those have a span.
     explicit_settings = {
