@@ -70,7 +70,8 @@ class Renderer:
         self.sources, self.variables = sources, variables | {"documents": None}
         self.has_marks = any(map(GENERATION_TAG.search, sources))
         tokens = "|".join(map(re.escape, end_tokens)) or "$"
-        self.ending = re.compile(rf"\s*({tokens})|")
+        eos = re.escape(variables.get("eos_token", ""))  # Cohere ends with two tokens.
+        self.ending = re.compile(rf"\s*({tokens})({eos})?|")
 
     def render(self, turns: Any, tools: Any, asks: bool = False, mark: str = "") -> str:
         """Returns the text of a conversation, which `asks` for an answer or not."""

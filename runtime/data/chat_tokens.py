@@ -67,13 +67,12 @@ class ChatEncoder:
             with as_data_error(f"{chat.place} cannot be tokenized", (Exception,)):
                 encoding = self.tokenizer.encode(text, add_special_tokens=False)
             ids, offsets = np.array(encoding.ids, np.int32), encoding.offsets
-            tokens, answers = ids.copy(), []
+            tokens = ids.copy()
             for start, stop in spans:
                 # Nothing predicts the first token, so the search begins after it.
                 first = bisect.bisect_right(offsets, start, 1, key=lambda x: x[1])
                 last = bisect.bisect_left(offsets, stop, key=lambda x: x[0])
                 tokens[first:last] = ~ids[first:last]
-                answers.append(text[start:stop].rstrip())
             has_answer = (tokens[: self.context] < 0).any()
             asked = (
                 x["content"] for x in chat.turns if x["role"] in ("system", "user")
@@ -84,7 +83,7 @@ class ChatEncoder:
                 "special": self._special.search(str([chat.turns, chat.tools])),
                 "lost": any(content.strip() not in text for content in asked)
                 or (chat.tools and self._template.render(chat.turns) == text),
-                "endless": not all(answer.endswith(self._ends) for answer in answers),
+                "endless": not text[slice(*spans[-1])].rstrip().endswith(self._ends),
             }
             yield tokens[: self.context * has_answer], [k for k in facts if facts[k]]
 

@@ -20,7 +20,14 @@ import numpy as np
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.policy import check_data_kind, count_update_steps
 from diamond.dsl.legality.timeline import iter_segments
-from diamond.dsl.vocabulary.data import Arrays, Data, Images, Text, get_path_arguments
+from diamond.dsl.vocabulary.data import (
+    Arrays,
+    Chats,
+    Data,
+    Images,
+    Text,
+    get_path_arguments,
+)
 from diamond.dsl.vocabulary.imported import (
     MAX_FILE_BYTES,
     get_folder,
@@ -180,7 +187,7 @@ class DataLimits:
                 with explain_missing_library("images", "Pillow"):
                     from diamond.runtime.data.image_folders import list_images
                 paths += list_images(self.root, name, no_log)[0]
-            elif isinstance(config, Text) and setting == "files":
+            elif isinstance(config, Text | Chats) and setting in ("files", "held_out"):
                 skips_hidden = not format_1.is_active()
                 paths += find_files(self.root, name, skips_hidden=skips_hidden)
             else:
@@ -213,6 +220,7 @@ class DataLimits:
     def check_examples(self, data: Dataset, read_row: ReadRow | None = None) -> None:
         """Refuses a site in memory that trains on, or holds out, too few rows."""
         assert isinstance(data, ArrayDataset)
+        data = data.unpack(NUM_SAMPLED_BATCHES * self.min_rows)
         read_row = read_row or _make_row_reader(data)
         tally = RowTally(self.min_rows, read_row)
         self.add_examples(tally, data.train_rows, data.held_out_rows, data.num_examples)
@@ -265,6 +273,7 @@ class DataLimits:
         ):
             return
         if isinstance(data, ArrayDataset):
+            data = data.unpack(NUM_SAMPLED_BATCHES * self.min_rows)
             arrays = {k: data.arrays[k] for k in {"y", EXAMPLE_WEIGHT} & {*data.arrays}}
             train = {key: x[data.train_rows] for key, x in arrays.items()}
         else:

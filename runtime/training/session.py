@@ -44,6 +44,7 @@ from diamond.runtime.checkpoints.identity import describe_settings
 from diamond.runtime.data import Dataset, format_1
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.explain import (
+    describe_chats,
     describe_parties,
     describe_reading,
     describe_sites,
@@ -162,6 +163,7 @@ class Session:
         if isinstance(self.scheme.data, Table) and self.scheme.data.key is not None:
             sections.append(describe_parties(self.scheme.data))
         sections.append(describe_reading(self.data.fingerprint.preprocessing))
+        sections.append(describe_chats(self.data))
         sections.append(describe_pushes(self.scheme, self.plan))
         sections.append(self.task.optimizer_traits.describe())
         axis = find_site_axis(self.scheme)
