@@ -26,8 +26,7 @@ from diamond.runtime.cli.plugin import plugins
     required=True,
     type=options.LocalPath(),
     metavar="FILE|DIR",
-    help="The .safetensors file to write, or a directory for Hugging Face's "
-    "transformers.",
+    help="The .safetensors file to write, or a directory for transformers or timm.",
 )
 @click.option(
     "--adapter",

@@ -1,7 +1,7 @@
 """Exports the trained weights of a run, for `diamondc export` and `diamond.export`.
 
-The output is a single safetensors file or, for the built-in transformer, a directory
-that Hugging Face `transformers` (or `peft`, for LoRA adapters) can load. Only the run
+The output is a single safetensors file or, for a transformer or an imported model, a
+directory that `transformers`, timm or `peft` (for LoRA adapters) can load. Only the run
 directory is needed, not the training data or the original devices.
 """
 
@@ -14,11 +14,12 @@ import numpy as np
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.data import Text
 from diamond.dsl.vocabulary.groups import find_group
-from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
+from diamond.dsl.vocabulary.imported import get_folder
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data import format_1
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
-from diamond.runtime.inference import export_target
+from diamond.runtime.inference import export_target, export_torch
 from diamond.runtime.inference.predict import open_predictor
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
@@ -27,6 +28,7 @@ from diamond.runtime.weights.hugging_face import (
     format_json,
     parse_json_without_code,
     write_adapter,
+    write_files,
     write_hugging_face,
 )
 from diamond.runtime.weights.pretrained_files import (
@@ -99,7 +101,7 @@ def export_weights(
     if dtype is not None:  # cast after merging, so that values are rounded only once
         tensors = _cast_tensors(tensors, dtype)
     # Batch statistics move even in a frozen layer.
-    moved = {
+    moved = export_torch.complete_state(run, tensors, adapter) | {
         name
         for name in tensors
         if name.endswith((".mean", ".var"))
@@ -109,6 +111,10 @@ def export_weights(
         tensors = {
             k: x for k, x in tensors.items() if k in moved or is_adapter_param(k)
         }
+    elif adapter and get_folder(scheme.model):
+        raise InvalidSchemeError(
+            f"`peft` for an imported model{NOT_BUILT}: write a {SUFFIX} file"
+        )
     elif adapter and not all(map(is_adapter_param, moved)):
         raise InvalidSchemeError(
             f"a `peft` directory would lack what was trained whole{NOT_BUILT}: "
@@ -135,15 +141,19 @@ def export_weights(
 def _write_model_directory(run: TrainedRun, tensors: Tensors, directory: Path) -> None:
     """Writes the weights, config and tokenizer in the `transformers` format."""
     model = run.scheme.model
-    if not isinstance(model, Transformer) or find_experts(run.scheme) is not None:
+    if get_folder(model):
+        files = export_torch.collect_library_files(run, tensors)
+        stale = export_target.find_stale_files(run, directory, files)
+        write_files(directory, SINGLE_FILE, tensors, files)
+    elif isinstance(model, Transformer) and find_experts(run.scheme) is None:
+        files = _collect_config_files(run)
+        stale = export_target.find_stale_files(run, directory, files)
+        write_hugging_face(model, tensors, directory, files.pop(CONFIG, None), files)
+    else:
         raise InvalidSchemeError(
             "only a `transformer` without experts can be exported as a Hugging Face "
-            f"directory: write a {SUFFIX} file"
+            f"directory, or an imported model: write a {SUFFIX} file"
         )
-    files = _collect_config_files(run)
-    stale = export_target.find_stale_files(run, directory, files)
-    base_json = files.pop(CONFIG, None)
-    write_hugging_face(model, tensors, directory, base_json, files)
     for path in stale:
         path.unlink(missing_ok=True)
 

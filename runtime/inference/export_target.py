@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
+from diamond.dsl.vocabulary.imported import get_folder
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.storage.outputs import check_replaceable
@@ -94,6 +95,8 @@ def find_stale_files(
     """
 
     def is_own_config(config: dict[str, Any]) -> bool:
+        if get_folder(run.scheme.model):  # No release exported an imported model.
+            return False
         if CONFIG not in files:  # Unlike `transformers`, an export writes no version.
             return "bos_token_id" in config and "transformers_version" not in config
         # The base model has the same settings, and may lie where the run cannot tell.

@@ -43,6 +43,7 @@ COMPARED_ROWS = 1024  # at a time, which bounds the memory for a large vocabular
 ADAPTER_FILE, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
 # `transformers` requires the format. The writer tells an export from other weights.
 METADATA = {"format": "pt", "writer": "diamondc export"}
+CODE_KEYS = ("auto_map", "custom_pipelines", "transformers_weights")
 FILES_KEY = "files"  # in the metadata: the checksums of the export's other files
 
 
@@ -182,7 +183,7 @@ def write_hugging_face(
     for key in dtype_keys or ["dtype"]:
         config[key] = str(tensors["embed"].dtype)
     files = {CONFIG: format_json(config), **(files or {})}
-    _write_files(directory, SINGLE_FILE, hf_tensors, files)
+    write_files(directory, SINGLE_FILE, hf_tensors, files)
 
 
 def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]:
@@ -208,7 +209,7 @@ def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]
     return config
 
 
-def _write_files(
+def write_files(
     directory: Path, weights: str, tensors: Tensors, files: Mapping[str, bytes]
 ) -> None:
     """Writes the weights and other files, replacing links instead of following them."""
@@ -245,9 +246,11 @@ def parse_json_without_code(data: bytes) -> dict[str, Any]:
         raise ValueError("expected a JSON object")
     # Keys such as `attn_implementation` can name a remote repository of kernels.
     return {
-        name: value
+        name: parse_json_without_code(format_json(value))
+        if name.endswith(("config", "coder")) and isinstance(value, dict)
+        else value
         for name, value in settings.items()
-        if name != "auto_map" and "implementation" not in name
+        if name not in CODE_KEYS and "implementation" not in name
     }
 
 
@@ -290,4 +293,4 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) 
         "inference_mode": True,
     }
     files = {ADAPTER_CONFIG: format_json(config)}
-    _write_files(directory, ADAPTER_FILE, hf_tensors, files)
+    write_files(directory, ADAPTER_FILE, hf_tensors, files)

@@ -39,11 +39,16 @@ def start_model(
     task: Task, model: object, scheme: Scheme, root: Path, note: LogFn
 ) -> Task:
     """Like `start_from_weights`, on top of an imported model's own weights."""
+    graph = getattr(model, "graph_model", getattr(model, "graph", None))
+    specs = graph.tensors if isinstance(graph, GraphModel) else {}
+    # A `state_dict` also has integers, and repeats tied tensors.
+    spare = {name for name, spec in specs.items() if spec.value is not None}
+    spare.update(*(spec.aliases for spec in specs.values()))
     if not isinstance(model, ImportedModel):
-        return start_from_weights(task, scheme, root, note)
+        return start_from_weights(task, scheme, root, note, spare)
     own = Train(pretrained=str(Path(model.folder, SINGLE_FILE)))
     base = start_from_weights(task, replace(scheme, train=own), root, note)
-    task = start_from_weights(base, scheme, root, note)
+    task = start_from_weights(base, scheme, root, note, spare)
     first, then = base.load_weights, task.load_weights
     assert first is not None
     assert then is not None

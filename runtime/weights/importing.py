@@ -1,6 +1,5 @@
 """Writes the folder of `diamondc import`, once its graph agrees with PyTorch."""
 
-import contextlib
 import os
 import re
 import tempfile
@@ -10,31 +9,29 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.dsl.check.pretrained_files import find_missing_weights
+from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import format_names
+from diamond.dsl.vocabulary import Train, imported
 from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.model_folder import digest_model
 from diamond.runtime.failures import SetupError, as_data_error, format_reason
 from diamond.runtime.graphs.graph import describe_array
-from diamond.runtime.graphs.graph_file import format_model, parse_model
+from diamond.runtime.graphs.graph_file import format_model
 from diamond.runtime.graphs.interpreter import run_graph
 from diamond.runtime.storage.files import rename
-from diamond.runtime.weights.hugging_face import (
-    ADAPTER_CONFIG,
-    format_json,
-    parse_json_without_code,
-)
+from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
+from diamond.runtime.weights.imported import open_imported
 from diamond.runtime.weights.safetensors import (
-    READ_ERRORS,
-    SUFFIX,
     read_metadata,
     read_tensors,
     write_tensors,
 )
 
-FILES_KEY = "imported_files"  # in the weights' metadata, which marks an import
+METADATA = {"writer": "diamondc import"}
 TOLERANCE = 1e-3  # of the largest logit: rounding stays far below, and a fault above
-READ_ENDINGS = (SUFFIX, ".json", ".txt", ".model", ".jinja")
+READ_ENDINGS = (".safetensors", ".json", ".txt", ".model", ".jinja")
 
 
 def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> str:
@@ -63,23 +60,19 @@ def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> st
 
 
 def _check_folders(folder: Path, target: Path) -> None:
-    if not folder.exists() and re.fullmatch(r"(\w[\w.-]*/)?\w[\w.-]*", str(folder)):
-        raise ValueError(
-            "there is no such folder; a model of the hub is fetched with "
-            f"`hf download {folder} --local-dir {folder}`"
-        )
-    if (folder / ADAPTER_CONFIG).exists():
+    if advice := advise_download(str(folder), Path()):
+        raise ValueError(f"it does not exist: {advice}")
+    if (folder / "adapter_config.json").exists():
         raise ValueError("it has an adapter: merge that with `merge_and_unload` first")
     if problem := find_missing_weights(folder):
         raise ValueError(f"it {problem}")
     if not (folder / CONFIG).is_file():
         raise ValueError(f"it has no `{CONFIG}`, which describes the architecture")
     read_tensors(folder)  # Its errors name the file, and an index stays in its folder.
-    own = []
-    with contextlib.suppress(*READ_ERRORS):
-        own = read_metadata(target / SINGLE_FILE)[FILES_KEY].split()
+    metadata = (target / SINGLE_FILE).is_file() and read_metadata(target / SINGLE_FILE)
+    own = imported.MAX_FILE_BYTES if metadata == METADATA else {}
     if others := sorted({path.name for path in target.glob("*")}.difference(own)):
-        raise ValueError(f"no import wrote its `{others[0]}`: choose another `--to`")
+        raise ValueError(f"no import wrote `{others[0]}` there: choose another `--to`")
     if target in (Path.cwd(), folder.resolve()):
         raise ValueError("that directory is in use: choose another `--to`")
 
@@ -114,12 +107,12 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     if not all(graph.accepts([x]) for graph in traced.graphs.values()):
         raise ValueError("its code depends on the size of the batch")
     preprocessing |= {"format": 1, "classes": expected.shape[-1], **entry}
-    (to / "preprocessing.json").write_bytes(format_json(preprocessing))
-    (to / "graph.json").write_bytes(format_model(traced))
-    names = " ".join(sorted([SINGLE_FILE, *(path.name for path in to.iterdir())]))
-    write_tensors(to / SINGLE_FILE, tracing.read_weights(model), {FILES_KEY: names})
+    (to / imported.PREPROCESSING_FILE).write_bytes(format_json(preprocessing))
+    (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
+    write_tensors(to / SINGLE_FILE, tracing.read_weights(model), METADATA)
 
-    stored, key = parse_model((to / "graph.json").read_bytes()), jax.random.key(0)
+    opened = open_imported(to, ".", Train())
+    stored, key = opened.graph, jax.random.key(0)
     tensors = {k: spec.value for k, spec in stored.tensors.items()} | read_tensors(to)
     run_graph.eval_shape(stored.graphs["train"], [x], tensors, key)
     with jax.default_matmul_precision("highest"):
@@ -129,4 +122,6 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     if not difference <= TOLERANCE * np.abs(expected).max():
         raise ValueError(finding)
     log(f"`{stored.name}` takes {stored.graphs['eval'].inputs[0]}, and {finding}")
+    size = format_bytes(sum(size for size, _ in opened.listing.values()))
+    log(f"size: {size}\ndigest: {digest_model(opened.listing)}")
     return data

@@ -86,7 +86,7 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
         task, auto = "language", hf.AutoModelForCausalLM
     elif kind not in hf.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
         advice = "pass the module to `diamond.run`"
-        raise ValueError(f"the task of `{config.model_type}`{NOT_BUILT}: {advice}")
+        raise ValueError(f"`{config.model_type}` has another task{NOT_BUILT}: {advice}")
     if classes:
         config.num_labels, config.problem_type = classes, None
     elif task != "language" and not has_head:
@@ -125,7 +125,7 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     if not tokenizer.is_fast or len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
         raise ValueError("it has no `tokenizer.json`: save its tokenizer there")
     if any(tokenizer("a").get("token_type_ids", ())):
-        raise ValueError(f"a text with several types of tokens{NOT_BUILT}")
+        raise ValueError(f"its tokens have several types{NOT_BUILT}")
     most = min(
         tokenizer.model_max_length, getattr(config, "max_position_embeddings", 1e9)
     )

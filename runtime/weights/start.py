@@ -77,7 +77,7 @@ class _Slot:
 
 
 def start_from_weights(
-    task: Task, scheme: Scheme, root: Path, note: LogFn = warnings.warn
+    task: Task, scheme: Scheme, root: Path, note: LogFn = warnings.warn, spare: Any = ()
 ) -> Task:
     """Makes a task start from `scheme.train.pretrained`, if that is set.
 
@@ -89,6 +89,7 @@ def start_from_weights(
         scheme: Training configuration that the task was built from.
         root: Directory that the scheme's paths are relative to.
         note: Is told which layers start anew.
+        spare: Names of tensors to pass over.
 
     Raises:
         DataError: If the files are unreadable.
@@ -103,7 +104,7 @@ def start_from_weights(
     with as_data_error(f"{path} cannot be read"):
         if path.is_dir() and (problem := find_missing_weights(path)):
             raise DataError(f"`{name}` {problem}")
-    tensors = read_tensors(path)
+    tensors = {k: x for k, x in read_tensors(path).items() if k not in spare}
     if not isinstance(scheme.model, Transformer) or not (path / CONFIG).exists():
         # Hugging Face tensor names without a config suggest an incomplete download.
         embeddings = ("embed_tokens.weight", "wte.weight", "lm_head.weight")

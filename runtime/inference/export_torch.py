@@ -1,0 +1,52 @@
+"""The way back to PyTorch: a whole `state_dict`, and the files of its library."""
+
+from diamond.dsl.vocabulary import imported
+from diamond.dsl.vocabulary.hugging_face import CONFIG
+from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.storage.files import read_regular
+from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
+from diamond.runtime.weights.imported import read_graph
+from diamond.runtime.weights.safetensors import Tensors
+
+
+def complete_state(run: TrainedRun, tensors: Tensors, adapter: bool) -> set[str]:
+    """Adds a PyTorch model's integers and tied names, and returns its buffers'."""
+    folder = run.directory / imported.KEPT_FOLDER
+    if not (folder / imported.GRAPH_FILE).exists():
+        return set()
+    specs = read_graph(folder).tensors
+    reader = CheckpointReader(RunDirectory(run.directory).checkpoints)
+    saved = reader.load_arrays(run.step, ("variables/",))
+    for name, spec in specs.items():
+        if spec.value is not None:
+            counts = saved.get(f"variables/{name.replace('.', '/')}")  # by replica
+            value = spec.value if counts is None else counts.max()
+            tensors[name] = value.astype(spec.value.dtype)
+        tensors |= dict.fromkeys(() if adapter else spec.aliases, tensors[name])
+    return {name for name, spec in specs.items() if spec.kind == "buffer"}
+
+
+def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]:
+    """Returns the files that `transformers` or timm needs beside the weights."""
+    folder = run.directory / imported.KEPT_FOLDER
+    files = {
+        name: read_regular(folder, name, most)
+        for name, most in imported.MAX_FILE_BYTES.items()
+        if name != imported.GRAPH_FILE and (folder / name).exists()
+    }
+    about = imported.parse_preprocessing(files.pop(imported.PREPROCESSING_FILE, b""))
+    # A site has them from the coordinator.
+    configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
+    config = configs.setdefault(CONFIG, {})
+    names = [
+        str(x) for x in run.read_preprocessing(is_required=False).get("classes", ())
+    ]
+    if len(names) == about.classes and about.library == "timm":
+        config |= {"label_names": names, "label_descriptions": None}
+    elif len(names) == about.classes:
+        config["id2label"] = dict(enumerate(names))
+        config["label2id"] = {name: index for index, name in enumerate(names)}
+    config["dtype"] = next(iter(tensors.values())).dtype.name  # Integers come last.
+    return files | {name: format_json(x) for name, x in configs.items()}
