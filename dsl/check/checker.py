@@ -26,6 +26,8 @@ from diamond.dsl.legality import Finding, iter_findings
 from diamond.dsl.legality.finding import SchemePath
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.constraints import to_identifier
+from diamond.dsl.vocabulary.data import Images
+from diamond.dsl.vocabulary.imported import Imported
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.vary import Domain
 
@@ -88,6 +90,12 @@ def check_file(
         if read_domains is not None:
             declared = dataclasses.replace(declared, vary=read_domains(file, ctx))
         scheme = apply_pretrained_config(declared, source, ctx)
+        # Other sizes are compared with the folder's, but this one would pass for unset.
+        is_default = isinstance(scheme.data, Images) and scheme.data.size == Images.size
+        span = ctx.spans.get(("data", "size"))
+        if span and is_default and isinstance(scheme.model, Imported):
+            message = "`size` has no effect: an imported model has its own"
+            ctx.report("D066", message, span, help="remove it", severity="warning")
     diagnostics = [
         d for d in ctx.diagnostics if not _is_follow_on_error(d, error_spans)
     ]

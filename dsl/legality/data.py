@@ -11,6 +11,7 @@ from pathlib import PurePath
 from diamond.dsl.diagnostics.source import is_url
 from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.vocabulary.data import Arrays, Data, Table, Text, get_path_arguments
+from diamond.dsl.vocabulary.imported import Imported
 from diamond.dsl.vocabulary.scheme import Scheme
 
 
@@ -76,6 +77,24 @@ def check_text(scheme: Scheme) -> Iterator[Finding]:
             path,
             help="add `tokenizer`, or remove `separator`",
         )
+
+
+def check_text_column(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that a table's `text` and an imported model come together, and alone."""
+    table, path = scheme.data, ("data", "text")
+    if not isinstance(table, Table):
+        return
+    if bool(table.text) != isinstance(scheme.model, Imported):
+        message = "the table has no `text` for the imported model"
+        fix = "add `text = COLUMN`, or use `data images` for a model of images"
+        if table.text:
+            message = "`text` needs the tokenizer of an imported model"
+            fix = 'run `diamondc import`, and write `model imported { folder = "DIR" }`'
+        yield Finding("D050", message, path, help=fix, depends_on=(("model",),))
+    for name in ("inputs", "categories", "key", "scale", "missing"):
+        if table.text and getattr(table, name) != getattr(Table, name):
+            message = f"`text` is the only input, and cannot be used with `{name}`"
+            yield Finding("D050", message, ("data", name), help=f"remove `{name}`")
 
 
 def check_data_paths(source: Data | None) -> Iterator[Finding]:

@@ -230,6 +230,7 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     """Lazy version of `check_legality`, for callers that may stop early."""
     yield from sums.check_other_models(scheme)
     yield from pretrained.check_imported_folder(scheme)
+    yield from data.check_text_column(scheme)
     # Plugins are opaque here, so treat them like parts supplied from Python.
     scheme = drop_plugins(scheme)
     # The other rules compare axes and phases pairwise and would be too slow.

@@ -186,6 +186,7 @@ class Table(Term):
     missing_values: tuple[str, ...] = arg(
         "further texts that stand for a missing value", default=()
     )
+    text: str | None = _column_arg("texts, the only input of an imported text model")
 
 
 @record
@@ -216,7 +217,8 @@ class Images(Term):
     files: str = arg("root directory, relative to the scheme")
     batch: int = arg("global batch size", default=256, minimum=1)
     size: tuple[int, ...] = arg(
-        "height and width that images are resized to, in pixels",
+        "height and width that images are resized to, in pixels; an imported model "
+        "has its own",
         default=(32, 32),
         length=2,
         minimum=1,

@@ -10,6 +10,7 @@ import contextvars
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -72,7 +73,7 @@ def is_hidden(name: str) -> bool:
     return name.startswith(".")
 
 
-def decode_image(path: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
+def decode_image(path: Path, framing: Any) -> NDArray[np.uint8]:
     """Like `pixels.decode_image`, but clips at 255 and ignores transparency."""
     from PIL import Image, ImageOps  # optional
 
@@ -81,7 +82,7 @@ def decode_image(path: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
     message = f"{path} cannot be read as an image"
     with as_data_error(message, READ_ERRORS), Image.open(path) as image:
         upright = ImageOps.exif_transpose(image).convert("RGB")
-        return np.asarray(upright.resize(size[::-1], Image.Resampling.BILINEAR))
+        return np.asarray(upright.resize(framing.size[::-1], Image.Resampling.BILINEAR))
 
 
 def warn_of_pixels(paths: Sequence[Path], log: LogFn) -> None:

@@ -35,6 +35,7 @@ from diamond.runtime.data.dataset import (
     no_log,
 )
 from diamond.runtime.data.image_folders import list_images
+from diamond.runtime.data.imported import Framing, choose_framing, find_folder
 from diamond.runtime.data.paths import (
     CACHE_DIR,
     MAX_EAGER_BYTES,
@@ -43,7 +44,6 @@ from diamond.runtime.data.paths import (
     stat_file,
 )
 from diamond.runtime.data.pixels import (
-    CHANNELS,
     MAX_8_BITS,
     READ_ERRORS,
     Pixels,
@@ -96,7 +96,7 @@ class ImageDataset(ArrayDataset):
 
 
 def open_images(
-    config: Images, root: Path, seed: int, log: LogFn = no_log
+    config: Images, root: Path, seed: int, log: LogFn = no_log, model: object = None
 ) -> ImageDataset:
     """Opens a directory of images, decoding them if they are not cached yet.
 
@@ -105,15 +105,17 @@ def open_images(
         root: Base directory for `config.files` and for the cache.
         seed: Seed for shuffling and augmentation.
         log: Receives the class names and notices about decoding and upscaling.
+        model: If it is imported, it decides size, channels and crop.
 
     Returns:
-        A dataset with `x` of shape `[batch, height, width, 3]` and labels `y` that
-        index the sorted subdirectory names.
+        A dataset with `x` of shape `[batch, height, width, channels]` and labels `y`
+        that index the sorted subdirectory names.
 
     Raises:
         DataError: If there are no images, one is unreadable, or the subdirectories are
             not classes.
     """
+    framing = choose_framing(config, find_folder(model, root))
     paths, class_of_image = list_images(root, config.files, log)
     if isinstance(config.held_out, str):
         more_paths, more_classes = list_images(root, config.held_out, log)
@@ -127,9 +129,9 @@ def open_images(
     log(format_classes(class_names.tolist()))
     if len(untrained := np.setdiff1d(labels, labels[train_rows])):
         log(f"all images of the class `{class_names[untrained[0]]}` are held out")
-    height, width = config.size
+    height, width = framing.size
     dtype = _probe_images(paths, (height, width), log)
-    pixels = _decode_cached(paths, (height, width), dtype, root, log)
+    pixels = _decode_cached(paths, framing, dtype, root, log)
     marker = format_1.MARKER if format_1.is_active() else {}
     file_names = [path.name for path in paths]
     digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
@@ -205,16 +207,17 @@ def _probe_images(
 
 def _decode_cached(
     paths: Sequence[Path],
-    size: tuple[int, int],
+    framing: Framing,
     dtype: np.dtype[Any],
     root: Path,
     log: LogFn,
 ) -> Pixels | BlockRows:
-    """Decodes uncached images and returns all as `[images, height, width, 3]`."""
+    """Decodes uncached images and returns all, `[images, height, width, channels]`."""
     # Touching any image changes the key, so a stale cache file is never reused.
     file_versions = [(str(path), *stat_file(path)) for path in paths]
     version = 1 if format_1.is_active() else DECODER_VERSION
-    key = make_cache_key(repr((version, size, file_versions)).encode())
+    form = framing.size if framing == Framing(framing.size) else framing
+    key = make_cache_key(repr((version, form, file_versions)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
     with as_data_error(f"{path} cannot be written"):
         make_cache_dir(root)
@@ -224,7 +227,7 @@ def _decode_cached(
             descriptor = files.open_regular(path.parent, path.name, flags)
             with os.fdopen(descriptor, "r+b") as file:
                 files.try_flock(descriptor)  # outlasts the claim of a stopped process
-                _append_missing_images(file, paths, size, dtype, log)
+                _append_missing_images(file, paths, framing, dtype, log)
     array = np.lib.format.open_memmap(path, mode="r")
     # The memory map is not kept: truncating a mapped file would kill the process.
     is_large = array.nbytes > MAX_EAGER_BYTES
@@ -234,12 +237,12 @@ def _decode_cached(
 def _append_missing_images(
     file: BinaryIO,
     paths: Sequence[Path],
-    size: tuple[int, int],
+    framing: Framing,
     dtype: np.dtype[Any],
     log: LogFn,
 ) -> None:
     """Completes an empty or partially written `.npy` file of decoded images."""
-    shape = (len(paths), *size, CHANNELS)
+    shape = (len(paths), *framing.size, framing.channels)
     header = io.BytesIO()
     np.lib.format.write_array_header_1_0(
         header, {"descr": dtype.str, "fortran_order": False, "shape": shape}
@@ -257,7 +260,7 @@ def _append_missing_images(
     with ThreadPoolExecutor() as pool:
         for start in range(num_written, len(paths), DECODE_BATCH_SIZE):
             batch = paths[start : start + DECODE_BATCH_SIZE]
-            for pixels in pool.map(lambda path: decode(path, size), batch):
+            for pixels in pool.map(lambda path: decode(path, framing), batch):
                 file.write(cast_pixels(pixels, dtype).tobytes())
 
 

@@ -88,7 +88,7 @@ def open_data(
         case Images():
             with explain_missing_library("images", "Pillow"):
                 from diamond.runtime.data.images import open_images
-            return open_images(config, root, seed, log)
+            return open_images(config, root, seed, log, model)
         case _:  # a plugin, which opens itself
             dataset: Dataset = config.open()
             return dataset

@@ -11,26 +11,28 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
+from diamond.runtime.data.imported import Framing
 from diamond.runtime.failures import DataError, as_data_error
 
 CHANNELS = 3
 READ_ERRORS = (OSError, ValueError, SyntaxError, EOFError, Image.DecompressionBombError)
 MAX_8_BITS, MAX_16_BITS = 2**8 - 1, 2**16 - 1
+MAX_SCALED_PIXELS = 2**27
 # TIFF tags. A photometric interpretation of 0 means that the value 0 is white.
 BITS_PER_SAMPLE, PHOTOMETRIC = 258, 262
 
 Pixels = NDArray[np.uint8 | np.uint16]
 
 
-def decode_image(path: Path, size: tuple[int, int]) -> Pixels:
+def decode_image(path: Path, framing: Framing) -> Pixels:
     """Decodes an image, applies its EXIF orientation, lays it on white and resizes it.
 
     Args:
         path: Image file in any format that Pillow reads. Only its first frame is used.
-        size: Output `(height, width)`. The aspect ratio is not preserved.
+        framing: The size of the result, and the way to it.
 
     Returns:
-        An RGB array `[height, width, 3]`, in which the dtype's maximum is white.
+        An array `[height, width, channels]`, in which the dtype's maximum is white.
 
     Raises:
         DataError: If the file cannot be decoded, is too large, has values of no known
@@ -41,15 +43,17 @@ def decode_image(path: Path, size: tuple[int, int]) -> Pixels:
         white = find_white(image, path)
         upright = ImageOps.exif_transpose(image)
         if white == MAX_8_BITS:
-            return _resize(_lay_on_white(upright, path), size)
+            flat = _lay_on_white(upright, path)
+            return _frame(flat.convert("L") if framing.channels == 1 else flat, framing)
         values = np.asarray(upright)
         grey = values.astype(np.float32) * np.float32(MAX_16_BITS / white)
         if getattr(image, "tag_v2", {}).get(PHOTOMETRIC) == 0:
             grey = MAX_16_BITS - grey  # Pillow inverts only up to 8 bits.
         if "transparency" in image.info:
             grey[values == image.info["transparency"]] = MAX_16_BITS
-        scaled = _resize(Image.fromarray(grey), size).round().astype(np.uint16)
-        return np.repeat(scaled[:, :, None], CHANNELS, axis=2)
+        # A bicubic filter overshoots at edges.
+        scaled = _frame(Image.fromarray(grey), framing).round().clip(0, MAX_16_BITS)
+        return np.repeat(scaled.astype(np.uint16), framing.channels, axis=2)
 
 
 def _open_image(path: Path) -> Image.Image:
@@ -63,9 +67,19 @@ def _open_image(path: Path) -> Image.Image:
         ) from None
 
 
-def _resize(image: Image.Image, size: tuple[int, int]) -> NDArray[Any]:
-    # Pillow expects (width, height).
-    return np.asarray(image.resize(size[::-1], Image.Resampling.BILINEAR))
+def _frame(image: Image.Image, framing: Framing) -> NDArray[Any]:
+    (height, width), scaled = framing.size, framing.resize or framing.size
+    if isinstance(scaled, int):  # Pillow's sizes are (width, height).
+        scaled = tuple(scaled * side // min(image.size) for side in image.size[::-1])
+    if scaled[0] * scaled[1] > MAX_SCALED_PIXELS:
+        raise ValueError("it is too narrow to be scaled up: crop it")
+    resampling = Image.Resampling[framing.interpolation.upper()]
+    image = image.resize((scaled[1], scaled[0]), resampling)
+    left, top = (
+        gap // 2 if framing.rounds_down else (round if gap > 0 else int)(gap / 2)
+        for gap in (image.width - width, image.height - height)
+    )
+    return np.atleast_3d(image.crop((left, top, left + width, top + height)))
 
 
 def find_white(image: Image.Image, path: Path) -> int:

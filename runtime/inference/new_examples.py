@@ -27,6 +27,7 @@ from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import cast_array
 from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.data.dataset import merge_dicts
+from diamond.runtime.data.imported import choose_framing, find_folder
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import CACHE_DIR
 from diamond.runtime.data.user_arrays import FORMS, order_columns, read_forms
@@ -109,7 +110,7 @@ def read_new_examples(
     if len(paths) > 1 and not isinstance(data, Images):
         raise DataError(
             "a list of paths is only supported for a run on `images`: pass one file at "
-            "a time, or a table's directory"
+            "a time, or a table's directory; texts have to be in a table's file too"
         )
     path = paths[0]
     if len(paths) == 1 and path.suffix in (".npy", ".npz"):
@@ -168,7 +169,7 @@ def _wrap_array(
     if find_regime(run.scheme.model).precision == "fp64":
         return NewExamples(len(array), array.__getitem__, classes)
     if classes and isinstance(data, Images):
-        _check_pixels(array, data, name)
+        _check_pixels(array, run, data, name)
         max_value = np.float32(255 if array.dtype == np.uint8 else 1)
         return NewExamples(
             len(array), lambda rows: array[rows].astype(np.float32) / max_value, classes
@@ -188,13 +189,14 @@ def _wrap_array(
     return NewExamples(len(array), lambda rows: cast_array(array[rows], name), classes)
 
 
-def _check_pixels(array: Array, data: Images, name: str) -> None:
+def _check_pixels(array: Array, run: TrainedRun, data: Images, name: str) -> None:
     """Rejects wrong sizes and ranges, which a convnet would accept but mispredict."""
-    height, width = data.size
-    if array.shape[1:] != (height, width, 3):
+    folder = find_folder(run.scheme.model, run.directory, is_run=True)
+    (height, width), _, _, channels, _ = choose_framing(data, folder)
+    if array.shape[1:] != (height, width, channels):
         raise DataError(
             f"{name} has shape {list(array.shape)}, but the model was trained on "
-            f"[images, {height}, {width}, 3]: resize them, or pass their files"
+            f"[images, {height}, {width}, {channels}]: resize them, or pass files"
         )
     # Leave a margin around [0, 1], because resampling filters can overshoot.
     if array.dtype != np.uint8 and not -0.5 < array.min() <= array.max() < 1.5:
@@ -232,7 +234,8 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
         if not image_paths:
             raise DataError(f"{source} has no images")
         paths += image_paths
-    height, width = data.size
+    folder = find_folder(run.scheme.model, run.directory, is_run=True)
+    framing = choose_framing(data, folder)
     is_format_1 = RunDirectory(run.directory).began_in_format_1()
     decode = format_1.decode_image if is_format_1 else decode_image
     if is_format_1:
@@ -240,7 +243,7 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
 
     def read(rows: slice) -> Array:
         with ThreadPoolExecutor() as pool:
-            images = pool.map(lambda path: decode(path, (height, width)), paths[rows])
+            images = pool.map(lambda path: decode(path, framing), paths[rows])
             return np.stack([normalize_pixels(pixels) for pixels in images])
 
     classes = run.read_preprocessing()["classes"]
@@ -263,7 +266,10 @@ def _read_table(
     from diamond.runtime.data.table.pieces import make_exact
     from diamond.runtime.data.table.reading import Reading, open_new_rows
     from diamond.runtime.data.table.stats import TableStats
+    from diamond.runtime.data.table.text_column import open_text_column
 
+    folder = find_folder(run.scheme.model, run.directory, is_run=True)
+    text, notices = open_text_column(data, folder), list[str]()
     preprocessing = run.read_preprocessing()
     states = [preprocessing]
     if data.key is not None:
@@ -274,7 +280,7 @@ def _read_table(
         layout = ColumnLayout(*lists_to_tuples(state["layout"]))
         stats = TableStats(*lists_to_tuples(state["survey"]))
         has_codes = isinstance(run.scheme.model, Factors)
-        encoders.append(InputEncoder(data, layout, stats, has_codes))
+        encoders.append(InputEncoder(data, layout, stats, has_codes, text))
         column_counts.update({*layout.numbers, *layout.categories})
     if duplicates := [name for name, count in column_counts.items() if count > 1]:
         raise DataError(
@@ -298,6 +304,8 @@ def _read_table(
     )
     if find_regime(run.scheme.model).precision == "fp64":
         blocks = make_exact(blocks)
+    if text:
+        text.survey(blocks, data, notices.append, None)
     unseen = Counter[str]()
     parties = [read_new_rows(each, blocks, saved.kinds, unseen) for each in encoders]
     # As in training, every party's features are zero-padded to a common width.
@@ -314,7 +322,7 @@ def _read_table(
                 column = read_strings(block.read_column(name)).fill_null("")
             texts.setdefault(name, []).extend(column.to_pylist())
     classes = preprocessing["classes"]
-    return NewExamples(len(parties[0]), read, classes, ids=texts, unseen=dict(+unseen))
+    return NewExamples(len(parties[0]), read, classes, (), texts, {**+unseen}, notices)
 
 
 def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:

@@ -16,6 +16,7 @@ import numpy as np
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.step.lookups import find_host, make_row_finder, select_tables
+from diamond.dsl.vocabulary.imported import Imported
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.regime import find_regime
@@ -53,7 +54,7 @@ from diamond.runtime.tasks.user_metrics import (
 )
 from diamond.runtime.weights.safetensors import Tensors
 
-BATCH_SIZE = 1024
+BATCH_SIZE, MAX_IMPORTED_BATCH = 1024, 32
 
 
 def predict_examples(
@@ -211,6 +212,8 @@ def _compute_outputs(
     batches = []
     mixture = find_experts(run.scheme)  # Each expert has room for all tokens.
     size = max(2, BATCH_SIZE // mixture.experts) if mixture else BATCH_SIZE
+    if isinstance(run.scheme.model, Imported):  # 1,024 photos would take gigabytes.
+        size = min(getattr(run.scheme.data, "batch", size), MAX_IMPORTED_BATCH)
     for inputs in examples.iter_batches(size):
         if tables:  # For a row that does not exist, the model would return NaN.
             with as_data_error("the examples do not fit the model", (RowError,)):

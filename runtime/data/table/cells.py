@@ -40,7 +40,7 @@ class ColumnType(NamedTuple):
     """How the text of a column is read.
 
     Attributes:
-        kind: `numbers`, `times`, `names`, or `values`: names in CSV that
+        kind: `numbers`, `times`, `text`, `names`, or `values`: names in CSV that
             another file stores as numbers, booleans or times.
         form: One of the kind's `FORMS`, if it has any.
         missing_values: Further texts that stand for a missing value.
@@ -73,6 +73,10 @@ class ColumnType(NamedTuple):
                 numbers = column.cast(pa.float64())
                 if not pc.any(pc.is_nan(numbers)).as_py():
                     return numbers
+        if self.kind == "text":  # Spaces and composition matter to a tokenizer.
+            column = column.cast(pa.string())
+            is_missing = pc.is_in(column, pa.array(self.missing_values, pa.string()))
+            return pc.if_else(is_missing, "", column)
         column = self.strip(column)
         if self.kind == "numbers":
             return _parse_numbers(column, "," if self.form == "comma" else ".")

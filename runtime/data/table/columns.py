@@ -33,6 +33,7 @@ MAX_LISTED_COLUMNS = 12
 # What pandas and R call a column without a name, when they read and save it again.
 UNNAMED = re.compile(r"|Unnamed: \d+(\.\d+)?|\.\.\.\d+")
 LENGTH_MISMATCH = "has vectors of varying length, expected {}"
+TEXT_ADVICE = "; for free text, use `text = COLUMN` with `model imported`"
 NANOSECONDS = {"s": 1e9, "ms": 1e6, "us": 1e3, "ns": 1.0}
 
 

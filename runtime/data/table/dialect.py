@@ -23,6 +23,7 @@ from diamond.runtime.failures import DataError
 
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 SEPARATORS = ",;\t|"
+UNSPLIT = "\x1f"  # separates in a file of only texts, which may contain the others
 CHUNK_BYTES = 2**20
 MAX_SNIFFED_ROWS = 100
 # Western text has single accents. Runs are another script, and pairs are UTF-8.
@@ -45,6 +46,7 @@ class Hints(NamedTuple):
         is_binding: False if the hints describe other files, those of training. They
             then yield to a header that has all `names`.
         is_format_1: Whether to parse as `format_1` does, and detect nothing.
+        text: The column of free text, if there is one.
     """
 
     encoding: str | None = None
@@ -54,6 +56,7 @@ class Hints(NamedTuple):
     names: tuple[str, ...] = ()
     is_binding: bool = True
     is_format_1: bool = False
+    text: str | None = None
 
 
 class Dialect(NamedTuple):
@@ -142,13 +145,15 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
     names = set(map(fold_name, hints.names))
     # No header reveals that quotation marks are text, so that hint yields last.
     for quotes in () if hints.is_binding else dict.fromkeys([hints.quotes, None]):
-        free = Hints(quotes=quotes, names=hints.names)
+        free = Hints(quotes=quotes, names=hints.names, text=hints.text)
         dialect = detect_dialect(path, encoding, free)
         if names <= set(map(fold_name, dialect.columns)):
             return dialect
     separators = "\t" + SEPARATORS if ".tsv" in path.name.lower() else SEPARATORS
     if lines and (told := re.fullmatch(r'"?sep=(.)"?\s*', lines[0])):  # for Excel
         separators, lines[0] = told[1], "\n"
+    if hints.text and lines and {fold_name(lines[0]).strip('"')} == names:
+        separators = UNSPLIT
     text = "".join(lines)
     tables = []
     for separator in hints.separator or separators:

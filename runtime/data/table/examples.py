@@ -185,8 +185,9 @@ class ExampleReader:
 
     def make_empty_batch(self) -> Batch:
         """Returns a batch of zero rows, with the shapes and dtypes of training."""
+        dtype = np.int32 if self.encoder.text else self.dtype
         batch: Batch = {
-            "x": np.empty((0, self.encoder.width), self.dtype),
+            "x": np.empty((0, self.encoder.width), dtype),
             "y": np.empty(
                 0, np.int32 if self.class_encoding.yields_indices else self.dtype
             ),
@@ -231,7 +232,7 @@ class ExampleReader:
         self, block_index: int
     ) -> Iterator[tuple[Batch, NDArray[np.bool_]]]:
         """Yields the result of `read` in pieces, if the block is exact, or whole."""
-        config, layout, stats, _ = self.encoder
+        config, layout, stats, _, text = self.encoder
         block = self.blocks[block_index]
         # Later passes rely on the first, since a block notices that its file changed.
         if is_checked := block_index in self._checked:
@@ -246,7 +247,9 @@ class ExampleReader:
         for piece, rows in iter_pieces(block, columns, len(bit_sums)):
             numbers, targets = layout.read_numbers(piece), self._read_targets(piece)
             # Checksum the raw values: imputation and scaling depend on other blocks.
-            if not self.is_exact:
+            if text:
+                check(b"\0".join(text.read(piece)), targets.data)
+            elif not self.is_exact:
                 check(numbers.data, targets.data)
             elif not is_checked:  # A CRC would take as long as decoding.
                 bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)

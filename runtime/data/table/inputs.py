@@ -28,6 +28,7 @@ from diamond.runtime.data.table.columns import Floats, hash_values, read_strings
 from diamond.runtime.data.table.layout import ColumnLayout
 from diamond.runtime.data.table.source import HIVE_NULL, RowBlock
 from diamond.runtime.data.table.stats import TableStats
+from diamond.runtime.data.table.text_column import TextColumn
 from diamond.runtime.failures import DataError
 
 
@@ -39,12 +40,14 @@ class InputEncoder(NamedTuple):
         layout: Names and widths of the input columns.
         stats: Means, variances and category values of the training table.
         has_codes: Whether a category stays one number, its index, and is not one-hot.
+        text: The column of texts, which is then the only input.
     """
 
     config: Table
     layout: ColumnLayout
     stats: TableStats
     has_codes: bool = False
+    text: TextColumn | None = None
 
     @property
     def is_hashed(self) -> bool:
@@ -54,6 +57,8 @@ class InputEncoder(NamedTuple):
     @property
     def width(self) -> int:
         """Number of input features after one-hot encoding."""
+        if self.text:
+            return self.text.length
         if self.has_codes or self.is_hashed:
             size = HASH_BYTES if self.is_hashed else 1
             return self.layout.numeric_width + size * len(self.layout.categories)
@@ -67,7 +72,7 @@ class InputEncoder(NamedTuple):
         *,
         is_finite: bool = False,
     ) -> Floats:
-        """Returns compact rows: numeric features, then the index of each category.
+        """Returns compact rows: texts, or numbers and the index of each category.
 
         Args:
             block: Rows to encode. Their categorical columns are read here.
@@ -78,6 +83,8 @@ class InputEncoder(NamedTuple):
         Raises:
             DataError: If a value is infinite, or is missing under `missing = refuse`.
         """
+        if self.text:
+            return self.text.read(block)
         if not is_finite:
             self._fill_missing(block, numbers)
         if self.config.scale == "standard":
@@ -104,7 +111,9 @@ class InputEncoder(NamedTuple):
         return np.concatenate(matrices, axis=1) if self.layout.categories else numbers
 
     def expand(self, compact: Any) -> Floats:
-        """Turns compact rows into `[rows, width]`, with one-hot categories."""
+        """Turns compact rows into `[rows, width]`: one-hot categories or tokens."""
+        if self.text:
+            return self.text.tokenize(compact)
         start = self.layout.numeric_width
         if self.has_codes or not self.layout.categories:
             return np.asarray(compact)

@@ -17,6 +17,7 @@ from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_
 from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.data.table.columns import (
+    TEXT_ADVICE,
     UNNAMED,
     ColumnKind,
     Floats,
@@ -104,8 +105,9 @@ def is_unnamed(name: str) -> bool:
 
 
 def list_roles(config: Table) -> dict[str, str]:
-    """Returns the columns that are neither inputs nor the target, by their setting."""
+    """Returns the columns in use that a `ColumnLayout` lacks, by their setting."""
     roles = {"weight": config.weight, "group": config.group, "time": config.time}
+    roles["text"] = config.text
     if isinstance(config.partition, ByColumn):
         roles["partition"] = config.partition.name
     return {role: name for role, name in roles.items() if name is not None}
@@ -194,6 +196,10 @@ def _choose_numeric_inputs(
     roles = list_roles(config)
     for role, name in roles.items():
         match_columns([name], kinds, role)  # raises if the column is missing
+    if config.text == target:
+        raise DataError(f"`{target}` is both the `text` and the `target`: change one")
+    if config.text is not None:
+        return []
     # A model would memorize a patient ID or a date, so such columns are inputs only if
     # `inputs` names them explicitly.
     reserved = {target, *roles.values(), *categories}
@@ -215,5 +221,6 @@ def _choose_numeric_inputs(
             raise DataError(
                 f"column `{name}` contains {contents}, expected only numbers: add it "
                 "to `categories`, or list the columns to use in `inputs`"
+                + (TEXT_ADVICE if "text" in kinds[name] else "")
             )
     return inputs

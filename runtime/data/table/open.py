@@ -32,6 +32,7 @@ from diamond.runtime.data.dataset import (
     format_classes,
     no_log,
 )
+from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import make_row_reader, read_strings
 from diamond.runtime.data.table.doubts import list_name_doubts, list_row_doubts
@@ -62,6 +63,7 @@ from diamond.runtime.data.table.stats import (
     scan_rows,
 )
 from diamond.runtime.data.table.stream import StreamedTable, thin_held_out
+from diamond.runtime.data.table.text_column import TextColumn, open_text_column
 from diamond.runtime.failures import DataError
 
 # Tables above this many bytes are streamed. Streaming shuffles differently, so changing
@@ -84,6 +86,7 @@ class ScannedTable(NamedTuple):
         is_large: Whether the table is streamed.
         limit: The most values of a category, which tells how the model takes them:
             one-hot, as indices (`MAX_CODES`), or `HASHED`.
+        text: The column of texts, with its tokenizer, which no scan includes.
     """
 
     config: Table
@@ -96,9 +99,10 @@ class ScannedTable(NamedTuple):
     reading: Reading
     is_large: bool = False
     limit: int = MAX_CATEGORIES
+    text: TextColumn | None = None
 
     def open(self, seed: int, log: LogFn, stats: TableStats | None = None) -> Dataset:
-        """Builds the dataset, with `x` as `float32[batch, features]` and scalar `y`.
+        """Builds the dataset, with `x` as `[batch, features or tokens]` and scalar `y`.
 
         Args:
             seed: Shuffling seed.
@@ -127,7 +131,8 @@ class ScannedTable(NamedTuple):
         arrays: dict[str, Any] = dict(concat_batches(batches))
         held_out_rows = np.flatnonzero(is_held_out)
         encoder = reader.encoder
-        if len(is_held_out) * count_row_bytes(encoder.width) <= MAX_IN_MEMORY_BYTES:
+        num_bytes = len(is_held_out) * count_row_bytes(encoder.width)
+        if num_bytes <= MAX_IN_MEMORY_BYTES and not self.text:
             arrays["x"] = encoder.expand(arrays["x"])
         else:
             arrays["x"] = OneHotRows(encoder, arrays["x"])
@@ -145,7 +150,8 @@ class ScannedTable(NamedTuple):
 
     def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
         check_stats(stats, self.config, self.layout, self.limit)
-        encoder = InputEncoder(self.config, self.layout, stats, self.limit == MAX_CODES)
+        has_codes = self.limit == MAX_CODES
+        encoder = InputEncoder(self.config, self.layout, stats, has_codes, self.text)
         reader = ExampleReader(
             self.blocks, encoder, self.split, self.loss, self.root, self.reading
         )
@@ -266,6 +272,7 @@ def scan_table(
     limit = HASHED if isinstance(model, Clicks) else limit
     if regime.has_gradients and not config.target:
         raise DataError(NO_TARGET)
+    text = open_text_column(config, find_folder(model, root))
     blocks, reading = open_table(config, root, loss, log)
     blocks = make_exact(blocks) if is_exact else blocks
     # A table of ratings has other columns, such as times, which `factors` cannot use.
@@ -276,11 +283,13 @@ def scan_table(
     is_format_1 = blocks[0].file.is_format_1
     num_rows = int(count_rows(blocks).sum())
     num_bytes = num_rows * count_row_bytes(layout.numeric_width)
+    if text:
+        text = text.survey(blocks, config, log, root)
+        num_bytes += num_rows * text.row_bytes
     # A category takes one number in memory, and these have a limit of their own.
     category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
-    build = functools.partial(
-        ScannedTable, config, root, loss, blocks, layout, reading=reading, limit=limit
-    )
+    build = functools.partial(ScannedTable, config, root, loss, blocks, layout)
+    build = functools.partial(build, reading=reading, limit=limit, text=text)
     if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
         table = build(*scan_rows(blocks, config, layout, limit))
         if is_format_1 and not any(block.file.is_converted for block in blocks):

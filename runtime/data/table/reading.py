@@ -21,6 +21,7 @@ from diamond.runtime.data.dataset import LogFn, fold_name
 from diamond.runtime.data.table import format_1
 from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text, may_contain
 from diamond.runtime.data.table.columns import (
+    TEXT_ADVICE,
     classify_type,
     list_columns,
     list_files,
@@ -42,7 +43,7 @@ CODE = r"^\s*0\d|[%$€£¥]"  # would parse as a number, but is a name of a cla
 SETTINGS = {"numbers": "decimal", "times": "dates"}
 # Each is a way out of a value that does not fit its column.
 ADVICE = {
-    "input": "add the column to `categories` or leave it out of `inputs`",
+    "input": "add the column to `categories` or leave it out of `inputs`" + TEXT_ADVICE,
     "target": "use `cross_entropy` for classes (by sums, `logistic`)",
     "time": "write times as in `2024-03-31 14:30`",
     "weight": "choose another `weight`",
@@ -111,11 +112,11 @@ def open_table(
     names = select_columns(config.categories, columns)
     others = [n for n in columns if n not in roles.values() and not is_unnamed(n)]
     inputs = select_columns(config.inputs, columns) if config.inputs else others
-    inputs = [name for name in inputs if name != config.key]
+    inputs = [name for name in inputs if name != config.key and not config.text]
     # Later roles take precedence. A name can be made from a number, but not vice versa.
     uses = {name: "name" for name in (*names, *roles.values()) if name in columns}
     uses |= {name: "input" for name in inputs if name not in names}
-    for role in ("weight", "time", "target"):
+    for role in ("text", "weight", "time", "target"):
         if role in roles:
             uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
     require_columns(blocks, uses)
@@ -144,6 +145,7 @@ def open_new_rows(
     Returns:
         The blocks with `numbers` converted, and the same blocks with text as written.
     """
+    names = [config.text] if config.text else names
     hints = _make_hints(config, [*numbers, *names])._replace(is_binding=False)
     encodings = [each[0] for each in saved.dialects if not each[0].startswith("utf")]
     hints = hints._replace(encoding=hints.encoding or next(iter(encodings), None))
@@ -159,7 +161,7 @@ def open_new_rows(
                 "trained on" + (f": {suggestion}" if suggestion else "")
             )
     require_columns(blocks, hints.names)
-    kinds = dict.fromkeys(numbers, "numbers")
+    kinds = {config.text: "text"} if config.text else dict.fromkeys(numbers, "numbers")
     evidence = {name: _examine(blocks, name, "numbers", config) for name in numbers}
     # Another separator suggests another country, where `1,234` means something else.
     separators = {each[1] for each in saved.dialects}
@@ -185,7 +187,8 @@ def _make_hints(config: Table, names: Iterable[str]) -> Hints:
             f'`{separator}` cannot be a `separator`: write one character, such as ";", '
             'or "tab"'
         )
-    return Hints(config.encoding, separator, config.header, config.quotes, tuple(names))
+    dialect = config.encoding, separator, config.header, config.quotes
+    return Hints(*dialect, tuple(names), text=config.text)
 
 
 def _unify_names(blocks: list[RowBlock], names: Sequence[str]) -> list[RowBlock]:
@@ -230,10 +233,10 @@ def _decide(
     files = list_files(blocks)
     for name, use in uses.items():
         stored = {classify_type(file.find_type(name)) for file in files}
-        if use == "name":
+        if use in ("name", "text"):
             types = (file.find_type(name, in_file=True) for file in files)
             is_typed = any(not (is_text(each) or each == pa.null()) for each in types)
-            kinds[name] = "values" if is_typed else "names"
+            kinds[name] = use if use == "text" else "values" if is_typed else "names"
             continue
         may_name = use == "target" and has_classes and config.target_type != "numbers"
         if may_name and (

@@ -33,7 +33,7 @@ from diamond.runtime.data.paths import (
 )
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.cells import ColumnType, is_text
-from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, open_text
+from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, make_key, open_text
 from diamond.runtime.data.table.dialect import COMPRESSIONS, Dialect, Hints, find_line
 from diamond.runtime.data.table.formats import BlockReader, ParquetReader, open_arrow
 from diamond.runtime.data.table.text import (
@@ -324,8 +324,7 @@ def load_or_compute(
 ) -> Any:
     """Caches the JSON-serializable result of a scan, which can take minutes."""
     versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
-    identity = repr((settings, versions, count_rows(blocks).tolist()))
-    name = f"{make_cache_key(identity.encode())}.json"
+    name = f"{make_key((settings, versions, count_rows(blocks).tolist()))}.json"
     with contextlib.suppress(OSError, ValueError):  # missing or corrupt
         text = read_regular(root / CACHE_DIR, name, MAX_CACHED_BYTES)
         digest, _, content = text.partition(b"\n")

@@ -83,7 +83,8 @@ class StreamedTable:
             len(self._held_out_rows),
             dict(Counter(class_counts).most_common()),
         )
-        row_bytes = count_row_bytes(reader.encoder.width)
+        text = reader.encoder.text
+        row_bytes = text.row_bytes if text else count_row_bytes(reader.encoder.width)
         self._order = BlockOrder(train_counts, batch_size, seed, row_bytes)
         pool = ThreadPoolExecutor(os.cpu_count(), "diamond-table")
         self._lanes = [

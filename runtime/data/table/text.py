@@ -20,7 +20,7 @@ import pyarrow.csv
 import pyarrow.json
 
 from diamond.dsl.diagnostics.wording import format_count, shorten
-from diamond.runtime.data.table.dialect import Dialect, match_value, repeat
+from diamond.runtime.data.table.dialect import UNSPLIT, Dialect, match_value, repeat
 from diamond.runtime.data.table.formats import SPARK_VECTOR_FIELDS, WIDTH_KEY
 from diamond.runtime.failures import DataError
 
@@ -148,6 +148,7 @@ def parse_csv(part: Part) -> pa.Table:
                 quote_char=dialect.quotes != "none" and '"',
                 escape_char=dialect.quotes == "backslash" and "\\",
                 newlines_in_values=True,
+                ignore_empty_lines=dialect.separator != UNSPLIT,
                 invalid_row_handler=skip_blank,
             ),
             pyarrow.csv.ConvertOptions(
@@ -170,6 +171,8 @@ def parse_csv(part: Part) -> pa.Table:
             f"{format_count(row.actual_columns, 'value')}, but there are {len(names)} "
             "columns: mend or delete it, or set `separator`, `header` or `quotes`",
         ) from error
+    if dialect.separator == UNSPLIT:  # Each text gets a prediction, even if empty.
+        return table.rename_columns(list(dialect.columns))
     table = _drop_rows(table, [""] * len(names))
     if dialect.header and len(names) > 1:  # files that were concatenated
         table = _drop_rows(table, dialect.columns)
