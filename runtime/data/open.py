@@ -51,6 +51,7 @@ def open_data(
     model: Model | None = None,
     loss: Loss = DEFAULT_LOSS,
     log: LogFn = no_log,
+    base: str | None = None,
 ) -> Dataset:
     """Returns the dataset that `config` describes.
 
@@ -61,6 +62,7 @@ def open_data(
         model: Model settings. A transformer's `context` sets the text sequence length.
         loss: Training loss, which determines whether targets are classes.
         log: Receives progress messages, e.g. about slow file conversions.
+        base: The pretrained model's directory, whose template and tokenizer chats use.
 
     Raises:
         DataError: If the data is missing or invalid.
@@ -85,6 +87,11 @@ def open_data(
                 context = model.context
             with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
                 return open_text(config, root, seed, context, log)
+        case Chats():
+            with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
+                from diamond.runtime.data.chats import open_chats
+
+                return open_chats(config, root, seed, model, base, log)
         case Images():
             with explain_missing_library("images", "Pillow"):
                 from diamond.runtime.data.images import open_images

@@ -174,8 +174,8 @@ def _open_other(
     """Returns data other than a table as opened, and as checked for a run's use."""
     if limits:
         limits.check_sources(config)
-    train = scheme.train
-    source = open_data(config, root, train.seed, scheme.model, train.loss, log)
+    train, base = scheme.train, scheme.train.pretrained
+    source = open_data(config, root, train.seed, scheme.model, train.loss, log, base)
     if isinstance(getattr(source, "flat", None), SiteDataset):
         raise DataError("move `partition` from the plugin to the scheme's `data` block")
     data = to_rows(source) if get_partition(scheme) else source
