@@ -119,6 +119,7 @@ def trace(
         if batch == 1 and not _is_batch_free(program):
             program = _export(module, function, inputs, batch, 1)
         table = torch.export.default_decompositions()
+        table.update(torch._decomp.get_decompositions([torch.ops.aten.grid_sampler_2d]))
         for op in list(table.keys()):
             if find_row(_name_operator(op)):
                 del table[op]

@@ -7,6 +7,5 @@ from diamond.runtime.graphs.operators import indexing as indexing
 from diamond.runtime.graphs.operators import norms as norms
 from diamond.runtime.graphs.operators import pools as pools
 from diamond.runtime.graphs.operators import products as products
-from diamond.runtime.graphs.operators import recurrences as recurrences
 from diamond.runtime.graphs.operators import reductions as reductions
 from diamond.runtime.graphs.operators import shapes as shapes

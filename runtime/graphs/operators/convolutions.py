@@ -1,7 +1,7 @@
 """Convolutions. They move the channels last, and XLA cancels the moves in between."""
 
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,10 +10,11 @@ from jax import Array, lax
 
 from diamond.runtime.graphs.operators.draws import Sizes
 from diamond.runtime.graphs.operators.pools import expand_settings
+from diamond.runtime.graphs.operators.products import apply_linear
 from diamond.runtime.graphs.operators.table import row
 
 _MAX_PATCHES = 1024  # at a time, so that they stay in the cache
-_MAX_SHIFTS = 49
+_RUNS = lax.GatherDimensionNumbers((1,), (), (0,))
 
 
 class _Window(NamedTuple):
@@ -39,8 +40,11 @@ def _convolution(
         pads = [(d * (k - 1) - p, d * (k - 1) - p + e) for k, d, p, e in dims]
         stride, spread = spread, stride
     window = _Window(stride, pads, spread, dilation, groups)
-    is_depthwise = weight.shape[:2] == (groups, 1) and weight[0].size <= _MAX_SHIFTS
-    on_cpu = partial(_add_shifts if is_depthwise else _convolve_on_cpu, window)
+    # With few pixels, rearranging them costs less than rearranging the weight.
+    is_small = x[:, 0].size <= 2 * len(weight) * np.prod(stride) and not transposed
+    shifts = is_small if groups == 1 else weight.shape[:2] == (groups, 1)
+    shifts &= weight[0, 0].size < 50
+    on_cpu = partial(_convolve_shifts if shifts else _convolve_on_cpu, window)
     x, own = jnp.moveaxis(x, 1, -1), partial(_convolve, window)
     y = lax.platform_dependent(x, weight, cpu=on_cpu, default=own)
     return jnp.moveaxis(y if bias is None else y + bias, -1, 1)
@@ -58,44 +62,45 @@ def _pad(window: _Window, x: Array) -> Array:
     return lax.pad(wide, wide.dtype.type(0), [(0, 0, 0), *edges, (0, 0, 0)])
 
 
-def _add_shifts(window: _Window, x: Array, weight: Array) -> Array:
-    """Convolves each channel alone, several times faster than XLA does on a CPU."""
-    padded, y = _pad(window, x), jnp.zeros((), x.dtype)
+def _convolve_shifts(window: _Window, x: Array, weight: Array) -> Array:
+    """Convolves all channels together, or each alone, by a slice for each tap."""
+    padded, parts = _pad(window, x), {}
     for tap in np.ndindex(weight.shape[2:]):
         dims = zip(tap, weight.shape[2:], window.dilation, window.stride, strict=True)
-        part = [slice(t * d, (t + 1 - k) * d or None, s) for t, k, d, s in dims]
-        y += padded[:, *part] * weight[:, 0, *tap]
-    return y.astype(x.dtype)
+        at = [slice(t * d, (t + 1 - k) * d or None, s) for t, k, d, s in dims]
+        parts[tap] = padded[:, *at]
+    if window.groups > 1:
+        return jnp.asarray(sum(parts[t] * weight[:, 0, *t] for t in parts), x.dtype)
+    patches = lax.optimization_barrier(jnp.stack([*parts.values()], -2, dtype=x.dtype))
+    return apply_linear(lax.collapse(patches.mT, -2), lax.collapse(weight, 1))
 
 
-def _pull_back(
-    window: _Window, saved: tuple[Array, ...], dy: Array
-) -> tuple[Array, ...]:
+def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
     """Multiplies patches for the weight's gradient, in half of XLA's time on a CPU."""
     dx, _ = jax.vjp(partial(_convolve, window), *saved)[1](dy)
-    x, weight = _pad(window, saved[0]), saved[1]
+    # The barriers keep XLA from fusing copies into loops that it cannot vectorize.
+    x, dy = lax.optimization_barrier((_pad(window, saved[0]), dy))
+    outputs, inputs, *kernel = saved[1].shape
+    offsets = lax.iota(int, x.size).reshape(x.shape)[..., 0]
 
     def locate(sizes: Sizes, steps: Sizes) -> Array:
-        grid = [i * s for i, s in zip(jnp.indices(sizes), (1, *steps), strict=True)]
-        return jnp.ravel_multi_index(grid, x.shape[:-1], "clip").ravel()
+        dims = zip(sizes, (1, *steps), strict=True)
+        return offsets[*(slice(0, n * step, step) for n, step in dims)].ravel()
 
     def add(total: Array, part: tuple[Array, Array]) -> tuple[Array, None]:
-        at = (part[0][:, None] + taps[::run]).ravel() * x.shape[-1]
-        patches = jax.vmap(lambda i: lax.dynamic_slice(flat, [i], [run * x.shape[-1]]))(
-            at
-        )
-        patches = patches.reshape(size, len(taps), window.groups, -1)
+        at = lax.optimization_barrier((part[0][:, None] + taps[::run]).reshape(-1, 1))
+        patches = lax.gather(x.ravel(), at, _RUNS, [run * x.shape[-1]])
+        patches = patches.reshape(size, len(taps), -1, inputs)
         return total + jnp.einsum("pgo,ptgi->goti", part[1], patches), None
 
     starts = locate(dy.shape[:-1], window.stride)
-    taps = locate((1, *weight.shape[2:]), window.dilation)
-    run = weight.shape[-1] if window.dilation[-1] == 1 else 1  # Taps that lie together.
+    taps = locate((1, *kernel), window.dilation)
+    run = kernel[-1] if window.dilation[-1] == 1 else 1  # Taps that lie together.
     size = next(n for n in range(_MAX_PATCHES, 0, -1) if len(starts) % n == 0)
-    flat, dy = lax.optimization_barrier((x.ravel(), dy))
-    dy = dy.reshape(-1, size, window.groups, len(weight) // window.groups)
-    total = jnp.zeros((*dy.shape[2:], len(taps), weight.shape[1]), x.dtype)
-    total, _ = lax.scan(add, total, (starts.reshape(-1, size), dy))
-    return dx, lax.optimization_barrier(total.mT.reshape(weight.shape).astype(dx.dtype))
+    dy = dy.reshape(-1, size, window.groups, outputs // window.groups)
+    total = jnp.zeros((*dy.shape[2:], len(taps), inputs), x.dtype)
+    total = lax.scan(add, total, (starts.reshape(-1, size), dy))[0].astype(dx.dtype)
+    return dx, lax.optimization_barrier(total.mT.reshape(saved[1].shape))
 
 
 _convolve_on_cpu = jax.custom_vjp(_convolve, nondiff_argnums=[0])

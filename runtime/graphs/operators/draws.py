@@ -20,39 +20,34 @@ def drop_out(x: Array, p: float, train: bool | None, draw: Draw) -> tuple[Array,
         raise ValueError(f"`p` is {p}, which is no probability")
     if train is False or p == 0:
         return x, jnp.ones(x.shape, bool)
-    is_kept = _rand(x.shape, jnp.float32, draw) >= p
+    is_kept = _rand(draw, "float32", x.shape) >= p
     return jnp.where(is_kept, x * (1 / (1 - p) if p < 1 else 0), 0), is_kept
 
 
-@row("rand")
-def _rand(size: Sizes, dtype: Any, draw: Draw) -> Array:
-    return draw(partial(random.uniform, dtype=dtype), tuple(size))
+def _sample(
+    law: Any, draw: Draw, dtype: Any = None, size: Sizes = (), x: Any = 0.0
+) -> Any:
+    return draw(partial(law, dtype=dtype or jnp.result_type(x)), size or jnp.shape(x))
 
 
-@row("randn")
-def _randn(size: Sizes, dtype: Any, draw: Draw) -> Array:
-    return draw(partial(random.normal, dtype=dtype), tuple(size))
+_rand = row("rand", "rand_like")(partial(_sample, random.uniform))
+_randn = row("randn", "randn_like")(partial(_sample, random.normal))
+row("uniform")(lambda x, from_, to, draw: from_ + (to - from_) * _rand(draw, x=x))
+row("exponential")(lambda x, lambd, draw: -jnp.log(_rand(draw, x=x) + 1e-17) / lambd)
+row("randperm")(lambda n, dtype, draw: draw(random.bits, (n,)).argsort().astype(dtype))
 
 
-@row("randint")
-def _randint(high: int, size: Sizes, dtype: Any, draw: Draw, low: int = 0) -> Array:
-    sample = partial(random.randint, minval=low, maxval=high)
-    return draw(sample, tuple(size)).astype(dtype or int)
-
-
-@row("randint_like")
-def _randint_like(x: Array, high: int, dtype: Any, draw: Draw, low: int = 0) -> Array:
-    return _randint(high, x.shape, dtype or x.dtype, draw, low)
+@row("randint", "randint_like")
+def _randint(
+    high: int, dtype: Any, draw: Draw, low: int = 0, size: Sizes = (), x: Any = 0
+) -> Array:
+    drawn = draw(partial(random.randint, minval=low, maxval=high), size or jnp.shape(x))
+    return drawn.astype(dtype or jnp.result_type(x))
 
 
 @row("bernoulli")
-def _bernoulli(x: Array, draw: Draw, p: Array | float | None = None) -> Array:
-    return (_rand(x.shape, "float32", draw) < (x if p is None else p)).astype(x.dtype)
-
-
-@row("uniform")
-def _uniform(x: Array, from_: float, to: float, draw: Draw) -> Array:
-    return from_ + (to - from_) * _rand(x.shape, x.dtype, draw)
+def _bernoulli(x: Array, draw: Draw, p: Array | float | None = None) -> Any:
+    return (_rand(draw, "float32", x.shape) < (x if p is None else p)).astype(x.dtype)
 
 
 @row("normal", "normal_functional")
@@ -60,14 +55,4 @@ def _normal(
     mean: Any, std: Any, draw: Draw, size: Sizes = (), dtype: Any = None, x: Any = 0.0
 ) -> Any:
     like = jnp.zeros(size, dtype or jnp.float32) + x + mean + std
-    return lax.stop_gradient(mean + std * _randn(like.shape, like.dtype, draw))
-
-
-@row("randperm")
-def _randperm(n: int, dtype: Any, draw: Draw) -> Array:
-    return draw(random.bits, (n,)).argsort().astype(dtype or int)
-
-
-row("rand_like")(lambda x, dtype, draw: _rand(x.shape, dtype or x.dtype, draw))
-row("randn_like")(lambda x, dtype, draw: _randn(x.shape, dtype or x.dtype, draw))
-row("exponential")(lambda x, lambd, draw: -jnp.log(_uniform(x, 1e-30, 1, draw)) / lambd)
+    return lax.stop_gradient(mean + std * _randn(draw, x=like))

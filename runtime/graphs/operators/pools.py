@@ -1,8 +1,8 @@
-"""Maximum and average pooling, with fixed and with adaptive windows."""
+"""Pooling, and the two ways of resizing that PyTorch does not decompose."""
 
 import math
-from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
@@ -17,9 +17,7 @@ def expand_settings(rank: int, *settings: Sizes) -> list[Sizes]:
     return [[int(n) for n in np.broadcast_to(x, rank)] for x in settings]
 
 
-def _slide(
-    x: Array, rank: int, ceil_mode: bool, *settings: Sizes
-) -> tuple[list[Array], Callable[..., Array]]:
+def _slide(x: Array, rank: int, ceil_mode: bool, *settings: Sizes) -> tuple[Any, Any]:
     """Returns each dim's positions, `[windows, kernel]`, and their `reduce_window`."""
     kernel, stride, _, _ = lists = expand_settings(rank, *settings)
     windows, ones, pads = [], [1] * (x.ndim - rank), [(0, 0)] * (x.ndim - rank)
@@ -48,9 +46,8 @@ def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, Array]:
         # Padding stands for the window's first element, which changes no maximum.
         first = window.min(1, keepdims=True, where=window >= 0, initial=size)
         inside = jnp.where((window >= 0) & (window < size), window, first)
-        at = lax.collapse(
-            lax.collapse(at[:, None, :, None] * size + inside[:, None], 2), 0, 2
-        )
+        at = at[:, None, :, None] * size + inside[:, None]
+        at = at.reshape(len(at) * len(window), -1)
     pixels = jnp.moveaxis(x, -rank - 1, -1)
     pixels = pixels.reshape(-1, math.prod(x.shape[-rank:]), pixels.shape[-1])
     indices = jnp.take_along_axis(at[None], pixels[:, at].argmax(2), 2, mode="clip")
@@ -77,7 +74,7 @@ def _max_pool(
 def _avg_pool(
     rank: int, x: Array, kernel_size: Sizes, stride: Sizes, padding: Sizes,
     ceil_mode: bool, count_include_pad: bool, divisor_override: int | None,
-) -> Array:  # fmt: skip
+) -> Any:  # fmt: skip
     settings = kernel_size, stride or kernel_size, padding, [1]
     windows, reduce = _slide(x, rank, ceil_mode, *settings)
     counts = jnp.ones((), x.dtype)
@@ -104,3 +101,23 @@ def _adaptive_avg_pool(x: Array, output_size: Sizes) -> Array:
         at = _adapt(x.shape[-1], count)
         x = x[..., at].mean(-1, where=at < x.shape[-1])
     return x
+
+
+@row("upsample_nearest2d.vec", "upsample_bilinear2d.vec")
+def _resize(
+    x: Array, output_size: Any, scale_factors: Any, align_corners: Any = None
+) -> Array:
+    x = jnp.moveaxis(x, 1, -1)
+    for i, size in enumerate(x.shape[1:3]):
+        count = output_size[i] if output_size else int(size * float(scale_factors[i]))
+        at = lax.iota(jnp.promote_types(x.dtype, "float32"), count)
+        step = size / count if output_size else 1 / scale_factors[i]
+        take = partial(jnp.take, x, axis=i + 1, mode="clip")
+        if align_corners is None:  # The nearest pixel.
+            x = take((at * step).astype("float32").astype(int))
+        elif count != size:
+            aligned = at * ((size - 1) / max(count - 1, 1))
+            at = aligned if align_corners else ((at + 0.5) * step - 0.5).clip(0)
+            low, share = at.astype(int), (at % 1).reshape(-1, *[1] * (2 - i))
+            x = take(low) * (1 - share) + take(low + 1) * share
+    return jnp.moveaxis(x, -1, 1)

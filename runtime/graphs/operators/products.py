@@ -1,10 +1,10 @@
-"""Matrix products, attention, embeddings and the activations between them."""
+"""Matrix products, attention, embeddings, recurrent layers and their activations."""
 
+from functools import partial
 from typing import Any
 
-import jax
 import jax.numpy as jnp
-from jax import Array, lax, nn
+from jax import Array, lax, nn, ops
 
 from diamond.runtime.graphs.operators.draws import Draw, drop_out
 from diamond.runtime.graphs.operators.table import row
@@ -45,9 +45,8 @@ def _attend(
     is_causal: bool, scale: float | None, enable_gqa: bool, draw: Draw,
 ) -> Array:  # fmt: skip
     if enable_gqa:
-        key, value = (
-            a.repeat(query.shape[-3] // a.shape[-3], -3) for a in (key, value)
-        )
+        heads = query.shape[-3]
+        key, value = (a.repeat(heads // a.shape[-3], -3) for a in (key, value))
     wide = jnp.promote_types(query.dtype, jnp.float32)
     scores = jnp.matmul(query, key.mT, preferred_element_type=wide)
     scores *= query.shape[-1] ** -0.5 if scale is None else scale
@@ -82,17 +81,57 @@ def _embed_bags(
     rows = _embed(weight, indices, padding_idx, scale_grad_by_freq, sparse)
     rows *= 1 if per_sample_weights is None else per_sample_weights[:, None]
     at, count = jnp.arange(len(indices)), len(offsets) - include_last_offset
-    bags = jnp.where(
-        indices == padding_idx, count, jnp.searchsorted(offsets, at, "right") - 1
-    )
+    bags = jnp.searchsorted(offsets, at, "right") - 1
+    bags = jnp.where(indices == padding_idx, count, bags)
     if mode == 1:  # The mean.
         rows /= jnp.bincount(bags, length=count + 1)[bags, None]
     elif mode == 2:  # The first maximum.
-        is_less = rows < jax.ops.segment_max(rows, bags, count)[bags]
-        first = jax.ops.segment_min(
-            jnp.where(is_less, len(at), at[:, None]), bags, count
-        )
+        is_less = rows < ops.segment_max(rows, bags, count)[bags]
+        first = ops.segment_min(jnp.where(is_less, len(at), at[:, None]), bags, count)
         rows *= first[bags] == at[:, None]
     elif mode != 0:
         raise ValueError(f"`mode` is {mode!r}, not 0, 1 or 2")
-    return (jax.ops.segment_sum(rows, bags, count),)
+    return (ops.segment_sum(rows, bags, count),)
+
+
+def _step(kind: str, weights: Any, state: list[Array], x: Array) -> tuple[Any, Array]:
+    h = apply_linear(state[0], *weights[:2])
+    if kind == "lstm":
+        enter, keep, new, show = jnp.split(x + h, 4, -1)
+        cell = nn.sigmoid(keep) * state[1] + nn.sigmoid(enter) * jnp.tanh(new)
+        h = nn.sigmoid(show) * jnp.tanh(cell)
+        h = apply_linear(h, weights[2]) if weights[2:] else h
+        return [h, cell], h
+    if kind == "gru":
+        reset, keep, _ = jnp.split(nn.sigmoid(x + h), 3, -1)
+        new = jnp.tanh(jnp.split(x, 3, -1)[2] + reset * jnp.split(h, 3, -1)[2])
+        h = new + keep * (state[0] - new)
+    else:
+        h = jnp.tanh(x + h) if kind == "rnn_tanh" else nn.relu(x + h)
+    return [h], h
+
+
+def _recur(
+    kind: str, x: Array, hx: Any, params: list[Array], has_biases: bool, train: bool,
+    num_layers: int, dropout: float, bidirectional: bool, batch_first: bool, draw: Draw,
+) -> tuple[Array, ...]:  # fmt: skip
+    """Scans over time, so that a program does not grow with the sequence."""
+    time, ways = 1 if batch_first else 0, 2 if bidirectional else 1
+    count, ends = len(params) // num_layers // ways, []
+    for layer in range(num_layers):
+        x, outputs = drop_out(x, dropout if layer else 0, train, draw)[0], []
+        for i in range(layer * ways, (layer + 1) * ways):
+            w_input, w_hidden, *rest = params[i * count : (i + 1) * count]
+            bias, *others = rest if has_biases else (None, None, *rest)
+            gates = apply_linear(x, w_input, bias).swapaxes(0, time)
+            state = [h[i] for h in (hx if kind == "lstm" else [hx])]
+            step = partial(_step, kind, (w_hidden, *others))
+            state, y = lax.scan(step, state, gates, reverse=i % ways == 1)
+            ends.append(state)
+            outputs.append(y.swapaxes(0, time))
+        x = jnp.concatenate(outputs, -1)
+    return x, *map(jnp.stack, zip(*ends, strict=True))
+
+
+for _kind in ("lstm", "gru", "rnn_tanh", "rnn_relu"):
+    row(f"{_kind}.input")(partial(_recur, _kind))

@@ -13,11 +13,13 @@ from jax.sharding import Mesh, PartitionSpec
 from jax.test_util import check_grads
 from scipy import stats
 
+from diamond.runtime.graphs.graph import Input
+from diamond.runtime.graphs.interpreter import run_graph
 from diamond.runtime.graphs.operators.table import OPERATORS, find_row
 from diamond.runtime.models.example_keys import make_example_keys
 from tests.runtime.graphs import aten
 
-FILES = ("convolutions", "draws", "norms", "pools", "products", "recurrences")
+FILES = ("convolutions", "draws", "norms", "pools", "products")
 CASES = {}  # By operator: a function that yields its arguments, and options.
 BOTH = (False, True)
 
@@ -124,6 +126,9 @@ def _(r, name):
         stride, pad, gap = r.sizes(rank, 1, 3), r.sizes(rank, 0, 2), r.sizes(rank, 1, 2)
         extra = r.sizes(rank, 0, np.subtract(stride, 1) * transposed)
         yield x, weight, bias, stride, pad, gap, transposed, extra, groups
+    for rank in (1, 2, 3):  # Fewer pixels than channels.
+        x, weight = r.floats(2, 3, *[4] * rank), r.floats(40, 3, *r.sizes(rank, 2, 3))
+        yield x, weight, None, [2], [1], r.sizes(rank, 1, 2), False, [0], 1
     # More patches than are multiplied at a time, and one setting for both dims.
     x = r.floats(3, 2, 31, 29) / 9
     yield x, r.floats(2, 2, 3, 3), None, [1], [1], [1], False, [0], 1
@@ -151,6 +156,15 @@ def _(r, name):
     rank = 2 if "2d" in name else 3
     for batch in ([2], [], [1]):
         yield r.ties(*batch, 2, *r.sizes(rank, 3, 11)), r.sizes(rank, 1, 6)
+
+
+@cases("upsample_nearest2d.vec", "upsample_bilinear2d.vec")
+def _(r, name):
+    for corners in ([False], [True]) if "linear" in name else ([], []):
+        x = r.floats(2, 3, *r.sizes(2, 4, 14))
+        yield x, r.sizes(2, 2, 30), *corners, None
+        yield x, None, *corners, [1.7, 0.6]
+        yield x, [1, x.shape[3]], *corners, None
 
 
 @cases("native_layer_norm")
@@ -372,6 +386,74 @@ def test_max_pooling_keeps_nan_and_never_picks_padding():
     x = np.full((2, 4, 4), -np.inf, np.float32)
     x[0, 1, 2] = np.nan
     aten.assert_matches("max_pool2d_with_indices", x, [3], [1], [1], [2])
+
+
+def assert_graph_matches(function, x, module=None):
+    """Traces a function, compares its values and gradients, and returns the graph."""
+    torch = aten.import_torch()
+    from diamond.runtime.graphs.tracing import read_weights, trace
+
+    module = module or torch.nn.Identity()
+    graph = trace(module, lambda x: [function(x)], [Input("float", x.shape)], True)
+    tensor = torch.tensor(x[1:], requires_grad=True)  # Another batch size.
+    expected = function(tensor)
+    expected.sin().sum().backward()
+
+    def run(x):
+        y = run_graph(graph, [x], read_weights(module))[0][0]
+        return jnp.sin(y).sum(), y
+
+    gradient, y = jax.jit(jax.grad(run, has_aux=True))(x[1:])
+    np.testing.assert_allclose(y, expected.detach(), 1e-5, 1e-5)
+    np.testing.assert_allclose(gradient, tensor.grad, 1e-4, 1e-4)
+    return graph
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["LSTM", "GRU", "RNN"])
+def test_a_recurrent_layer_is_not_unrolled(name):
+    torch = aten.import_torch()
+    torch.manual_seed(0)
+    layer = getattr(torch.nn, name)(3, 4, batch_first=True)
+    x = Random(name).floats(3, 5, 3)
+    assert len(assert_graph_matches(lambda x: layer(x)[0], x, layer).nodes) < 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "rank"),
+    [
+        ("nearest", 2),
+        ("nearest-exact", 3),
+        ("linear", 1),
+        ("bilinear", 2),
+        ("bicubic", 2),
+        ("trilinear", 3),
+    ],
+)
+def test_interpolation_agrees_with_pytorch(mode, rank):
+    torch, r = aten.import_torch(), Random(mode)
+    resize = functools.partial(torch.nn.functional.interpolate, mode=mode)
+    size, corners = r.sizes(rank, 3, 11), None if "nearest" in mode else True
+    assert_graph_matches(
+        lambda x: resize(resize(x, scale_factor=1.7), size, align_corners=corners),
+        r.floats(3, 2, *r.sizes(rank, 4, 7)),
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("bilinear", "zeros", False),
+        ("nearest", "border", True),
+        ("bilinear", "reflection", True),
+    ],
+)
+def test_sampling_on_a_grid_agrees_with_pytorch(options):
+    sample = aten.import_torch().nn.functional.grid_sample
+    x = Random("").floats(3, 2, 4, 5)
+    assert_graph_matches(lambda x: sample(x, x[..., :2], *options), x)
 
 
 def test_an_index_outside_an_embedding_gives_nan():

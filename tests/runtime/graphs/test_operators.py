@@ -281,7 +281,7 @@ WITHOUT_ROW = {
     "convolution_backward embedding_dense_backward max_pool2d_with_indices_backward "
     "native_group_norm_backward native_layer_norm_backward",
     "a shape or a number depends on the data": "nonzero _local_scalar_dense",
-    "export decomposes it": "adaptive_avg_pool1d avg_pool1d col2im",
+    "export decomposes it": "adaptive_avg_pool1d avg_pool1d col2im grid_sampler_2d",
     "arrays have no strides": "sym_is_contiguous sym_storage_offset sym_stride.int",
 }
 
