@@ -142,16 +142,18 @@ def sample(
     *,
     temperature: float = 1.0,
     seed: int = 0,
+    top_p: float = 1.0,
 ) -> str:
     """Generates text with a run's language model.
 
     Args:
-        out: The run directory of a `transformer` that was trained on `text` data.
+        out: The run directory of a `transformer` or an imported language model.
         prompt: The text to continue.
         tokens: Number of tokens to generate. Tokens are bytes unless the data has a
             `tokenizer`.
         temperature: Softmax temperature. 0 selects greedy decoding.
         seed: Random seed for sampling.
+        top_p: Draws among the fewest tokens that have this probability together.
 
     Returns:
         The prompt followed by the generated text.
@@ -171,5 +173,7 @@ def sample(
         'def '
     """
     out = to_local_path(out)
-    chunks = sample_text(out, prompt, tokens, temperature=temperature, seed=seed)
+    chunks = sample_text(
+        out, prompt, tokens, temperature=temperature, seed=seed, top_p=top_p
+    )
     return "".join(chunks)

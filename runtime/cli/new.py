@@ -115,5 +115,7 @@ def _list_next_commands(directory: Path, scheme_name: str, template: str) -> lis
         # `cd` would take a leading dash for an option.
         prefix = "./" if str(directory).startswith("-") else ""
         commands.append(shlex.join(["cd", f"{prefix}{directory}"]))
+    if row.download:
+        commands.append(row.download)
     names = {"file": f"{scheme_name}.diamond", "name": scheme_name}
     return commands + [f"diamondc {line.format(**names)}" for line in row.commands]

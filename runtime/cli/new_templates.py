@@ -5,6 +5,7 @@ The scheme of a template `x` is the package data `templates/x.diamond.in`.
 
 import io
 import itertools
+import json
 import random
 import string
 from collections.abc import Callable
@@ -24,12 +25,14 @@ class Template(NamedTuple):
             stands for the scheme's file, and `{name}` for its name.
         make_files: Returns the files beside the scheme.
         optional_module: A module of the extra `data` that training needs.
+        download: The command that gets a pretrained model.
     """
 
     summary: str
     commands: tuple[str, ...]
     make_files: Callable[[], Files] = dict
     optional_module: str | None = None
+    download: str | None = None
 
 
 def render_project(template: str, name: str) -> Files:
@@ -67,6 +70,20 @@ def _make_corpus() -> Files:
     sentences = [f"{' '.join(words)}.\n" for words in phrases]
     random.Random(0).shuffle(sentences)
     return {"corpus/timetable.txt": "".join(sentences).encode()}
+
+
+def _make_chats() -> Files:
+    lines = []
+    for question, kind, thing in itertools.product(
+        ("Where is the", "Have you seen the", "Can you find the"),
+        ("red", "old", "small", "heavy", "spare"),
+        ("rope", "map", "lamp", "flag", "net", "bell"),
+    ):
+        answer = f"Ahoy! The {kind} {thing} is below deck, captain."
+        turns = {"user": f"{question} {kind} {thing}?", "assistant": answer}
+        messages = [{"role": role, "content": text} for role, text in turns.items()]
+        lines.append(json.dumps({"messages": messages}) + "\n")
+    return {"chats.jsonl": "".join(lines).encode()}
 
 
 def _make_site_files() -> Files:
@@ -119,5 +136,13 @@ TEMPLATES = {
         "your own Flax model, in a Python file",
         ("run {file} --plugin model.py",),
         _make_model,
+    ),
+    "chat": Template(
+        "a pretrained chat model, fine-tuned on conversations",
+        ("run {file}", "sample runs/{name} --chat --top-p 0.9"),
+        _make_chats,
+        optional_module="tokenizers",
+        download="hf download HuggingFaceTB/SmolLM2-135M-Instruct --local-dir base "
+        "--exclude 'onnx/*'",
     ),
 }

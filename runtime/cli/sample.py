@@ -4,11 +4,15 @@ This module only defines the command line. `runtime.inference.sample` restores t
 from the run directory and yields the text incrementally, so that it can be streamed.
 """
 
+import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
 
 
@@ -16,10 +20,11 @@ from diamond.runtime.cli.plugin import plugins
     epilog=options.format_examples(
         'diamondc sample runs/text --prompt "def "',
         "diamondc sample runs/text --tokens 500 --temperature 0.7 --seed 1",
+        "diamondc sample runs/tune --chat --top-p 0.9",
     )
 )
 @click.argument("run", type=options.LocalPath(file_okay=False))
-@click.option("--prompt", default="\n", help="Text to continue; by default, a newline.")
+@click.option("--prompt", help="Text to continue; by default, a newline.")
 @click.option(
     "--tokens",
     "num_tokens",
@@ -37,20 +42,47 @@ from diamond.runtime.cli.plugin import plugins
     help="Softmax temperature; 0 selects greedy decoding.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
+@click.option(
+    "--top-p",
+    type=click.FloatRange(0, 1, min_open=True),
+    default=1.0,
+    help="Draw among the fewest tokens that have this probability together.",
+)
+@click.option("--chat", is_flag=True, help="Answer each line of stdin, or --prompt.")
+@click.option("--system", help="The system prompt of --chat.")
 @plugins
 def sample(
-    run: Path, prompt: str, num_tokens: int, temperature: float, seed: int
+    run: Path, prompt: str | None, num_tokens: int, chat: bool, **settings: Any
 ) -> None:
-    """Generate text with a trained transformer.
+    """Generate text with a trained language model, or talk to it.
 
     The run must have been trained on `data text`, or have started from a pretrained
-    model with a tokenizer. The prompt and its continuation are streamed to stdout.
-    Generation stops at the data's `separator` or that model's end token.
+    model with a tokenizer. The prompt and its continuation are streamed to stdout, or
+    with --chat the answers. They stop at the `separator` or the model's end token.
     """
+    if (system := settings.pop("system")) is not None and not chat:
+        raise click.UsageError("--system needs --chat")
     # Deferred so that `diamondc --help` does not import JAX.
-    from diamond.runtime.inference.sample import sample_text
+    from diamond.runtime.inference.decoders import Sampling
+    from diamond.runtime.inference.sample import Conversation, sample_text
 
-    chunks = sample_text(run, prompt, num_tokens, temperature=temperature, seed=seed)
-    for chunk in chunks:
+    if chat:
+        conversation = Conversation(run, system, print_note)
+        for turn in _read_turns() if prompt is None else [prompt]:
+            for chunk in conversation.answer(turn, num_tokens, Sampling(**settings)):
+                click.echo(chunk, nl=False)
+        return
+    prompt = "\n" if prompt is None else prompt
+    for chunk in sample_text(run, prompt, num_tokens, **settings):
         click.echo(chunk, nl=False)
     click.echo()
+
+
+def _read_turns() -> Iterator[str]:
+    """Yields the lines of stdin that are not blank, and asks for them on a terminal."""
+    sign = "> " if sys.stdin.isatty() else ""
+    click.echo(sign and f"Ctrl-D ends the chat.\n{sign}", nl=False, err=True)
+    for line in sys.stdin.buffer:
+        if turn := line.decode(sys.stdin.encoding, "replace").strip():
+            yield turn
+        click.echo(sign, nl=False, err=True)

@@ -8,6 +8,7 @@ from typing import Any
 
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
+from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Even, Policy, Scheme
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
@@ -18,7 +19,12 @@ from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.site_summaries import gather_site_metadata
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import flatten_dataset
-from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    SetupError,
+    wrap_value_errors,
+)
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -49,6 +55,9 @@ def load_data(
     is_opened_here = data is None
     # This may fail on a single host, e.g. on a missing file.
     with fail_together(peers), wrap_value_errors():
+        # Before the data, whose tokenizer may be in that folder.
+        if advice := advise_download(scheme.train.pretrained or "", root):
+            raise DataError(f"`{scheme.train.pretrained}` does not exist: {advice}")
         if data is None:
             gather = functools.partial(gather_results, peers)
             data = open_scheme_data(

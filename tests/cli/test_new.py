@@ -14,6 +14,7 @@ import pytest
 
 from diamond.runtime.cli.command import LazyGroup
 from diamond.runtime.cli.new_templates import TEMPLATES
+from tests.helpers.model_folders import write_chat_model
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -46,6 +47,8 @@ def run_diamondc(*arguments, cwd=None):
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_a_template_checks_without_warnings_and_is_formatted(call, template):
     assert call("new", "p", "--template", template)[0] == 0
+    if TEMPLATES[template].download:
+        write_chat_model(Path("p/base"))
     assert call("fmt", "--check", "p/p.diamond")[0] == 0
     if Path("p/model.py").exists():  # A plugin would stay registered in this process.
         out = run_diamondc("check", "p/p.diamond", "--plugin", "p/model.py")
@@ -58,7 +61,7 @@ def test_a_template_checks_without_warnings_and_is_formatted(call, template):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("template", TEMPLATES)
+@pytest.mark.parametrize("template", [k for k in TEMPLATES if k != "chat"])
 def test_the_printed_commands_train_a_template(call, template):
     _, out, _ = call("new", "my project", "--template", template)
     cd, *commands = next_commands(out)
@@ -76,6 +79,15 @@ def test_the_printed_commands_train_a_template(call, template):
         assert result["steps"] == 200
         # Guessing among two classes, the fewest of any template, costs ln 2 = 0.69.
         assert result["metrics"]["loss"] < 0.35
+
+
+@pytest.mark.slow
+def test_the_printed_commands_lead_to_a_chat(call, monkeypatch):
+    _, download, run, sample = next_commands(call("new", "p", "--template", "chat")[1])
+    monkeypatch.chdir("p")
+    write_chat_model(Path(download[download.index("--local-dir") + 1]))
+    assert "step 0: held out" in run_diamondc(*run[1:]).stderr
+    assert run_diamondc(*sample[1:], "--prompt", "sky").stdout.endswith("\n")
 
 
 def test_two_sites_learn_from_their_own_files(call):

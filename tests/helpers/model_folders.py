@@ -80,3 +80,13 @@ def write_folder(folder, tensors=None, **keys):
     (folder / "config.json").write_text(json.dumps(config))
     write_tensors(folder / "model.safetensors", tensors, {"format": "pt"})
     return folder
+
+
+def write_chat_model(folder, **keys):
+    """Writes a model whose template ends a turn with `<end>`, unknown to its config."""
+    write_folder(folder, **keys)
+    make_tokenizer().save(str(folder / "tokenizer.json"))
+    (folder / "chat_template.jinja").write_text(
+        "{% for m in messages %}{{ 'bot' if m.role == 'assistant' else 'user' }} "
+        "{{ m.content }} <end> {% endfor %}{{ 'bot ' if add_generation_prompt }}"
+    )

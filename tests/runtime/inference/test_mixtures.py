@@ -7,7 +7,7 @@ from flax.nnx.traversals import unflatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.inference.sample import sample_tokens
+from diamond.runtime.inference.decoders import CachedDecoder, Sampling, sample_tokens
 from diamond.runtime.inference.trained_run import build_model, read_run
 from diamond.runtime.models import functionalize, make_module_factory
 from tests.helpers.islands import fp64 as fp64
@@ -37,7 +37,9 @@ def test_inference_is_the_forward_pass_without_a_capacity(tmp_path, stages):
             unflatten_mapping(run.tensors, sep="."), x
         )
 
-    drawn = sample_tokens(scheme.model, *build_model(run), [97], 7, temperature=0)
+    drawn = sample_tokens(
+        CachedDecoder(scheme.model, *build_model(run)), [97], 7, Sampling(0)
+    )
     x = np.array([[5] * 8, [*range(8)], [97, *drawn]], np.int32)
     logits = forward(x)
     assert not np.allclose(logits, forward(x, capacity=0.25))

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.inference.sample import sample_tokens
+from diamond.runtime.inference import decoders
 from diamond.runtime.models import functionalize, make_module_factory
 
 PROMPT = [1, 7, 3]
@@ -22,6 +22,12 @@ def make(settings):
     # Ten times the usual weights, so that tokens differ in their probabilities.
     params = jax.tree.map(lambda x: 10 * x, jax.jit(model.init)(jax.random.key(0)))
     return term, model, params
+
+
+def sample_tokens(term, model, params, prompt, count, vocab_size=None, **settings):
+    decoder = decoders.CachedDecoder(term, model, params)
+    sampling = decoders.Sampling(**settings)
+    return decoders.sample_tokens(decoder, prompt, count, sampling, vocab_size)
 
 
 @pytest.mark.fast_cases("grouped heads")
@@ -57,3 +63,28 @@ def test_positions_that_the_model_has_not_learned() -> None:
         next(sample_tokens(*make({"positions": "learned"}), PROMPT, 10))
     with pytest.raises(ValueError, match="at least one token"):
         next(sample_tokens(*make({}), [], 10))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
+def test_the_cache_grows_and_follows_a_rewritten_past(settings, monkeypatch) -> None:
+    monkeypatch.setattr(decoders, "CHUNK_TOKENS", 5)
+    monkeypatch.setattr(decoders, "FIRST_CACHE_TOKENS", 6)
+    term, model, params = make(settings)
+    cached, plain = (
+        decoders.CachedDecoder(term, model, params),
+        decoders.PlainDecoder(12, model, params),
+    )
+    ids, compilations = [1, 7, 3, 4, 9, 2, 2, 5, 8, 6, 1, 3], []
+    for each in (ids[:4], ids[:9], ids, ids[:2] + ids[5:], ids[:2], ids[::-1]):
+        np.testing.assert_allclose(cached(each), plain(each), rtol=1e-3, atol=1e-3)
+        compilations.append(cached._run._cache_size())
+    assert compilations[1] == compilations[-1]
+
+
+@pytest.mark.parametrize(
+    ("top_p", "kept"), [(0.1, {2}), (0.6, {2, 0}), (0.85, {0, 1, 2})]
+)
+def test_top_p_keeps_the_fewest_tokens_that_reach_it(top_p, kept) -> None:
+    logits, sampling = np.log([0.3, 0.2, 0.5]), decoders.Sampling(top_p=top_p)
+    assert {sampling.draw(logits, position) for position in range(40)} == kept
