@@ -39,6 +39,8 @@ def read_preprocessing(folder: Path, source: str) -> imported.Preprocessing:
     with as_data_error(f"{folder / name} cannot be read", (OSError, ValueError)):
         model = imported.parse_preprocessing(read_file(folder, name))
     if model.task == "language":
+        if source == "chats":
+            return model
         raise DataError(f"{folder} is a language model: import it with `--classes N`")
     own = "images" if model.image else "table" if model.text else "arrays"
     if source != own:

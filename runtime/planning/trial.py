@@ -20,6 +20,7 @@ from diamond.dsl.legality.finding import raise_findings
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import (
     Axis,
+    Chats,
     Clicks,
     ConvNet,
     Mlp,
@@ -167,7 +168,7 @@ def _shrink_task(scheme: Scheme, members: int) -> tuple[Any, Any]:
     model: Any = scheme.model
     data: Any = scheme.data
     if batch := getattr(data, "batch", None):
-        most = MAX_SEQUENCES if isinstance(data, Text) else MAX_EXAMPLES
+        most = MAX_SEQUENCES if isinstance(data, Text | Chats) else MAX_EXAMPLES
         data = replace(data, batch=members * max(1, min(batch, most) // members))
     if scheme.train.pretrained is not None:
         return model, data

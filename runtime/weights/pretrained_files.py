@@ -66,7 +66,9 @@ def describe_pretrained(
         from diamond.runtime.data.chats import read_model_files  # needs an extra
 
         # They are read here, so that a coordinator needs none of them from a site.
-        found = read_model_files(scheme.data, root, scheme.train.pretrained)
+        found = read_model_files(
+            scheme.data, root, scheme.model, scheme.train.pretrained
+        )
         used = {name: base64.b64encode(data).decode() for name, data in found.items()}
         tokenizer = found[TOKENIZER].decode()
     if scheme.train.pretrained is None:

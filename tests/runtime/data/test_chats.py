@@ -1,0 +1,228 @@
+"""`data chats` learns the answers of any layout, and says what it cannot."""
+
+import gzip
+import itertools
+import json
+import random
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.data.chat_files import read_chats
+from diamond.runtime.data.chat_template import TEMPLATE, ChatTemplate
+from diamond.runtime.data.explain import describe_chats
+from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.failures import DataError
+from tests.helpers.chats import (
+    TURNS,
+    draw_text,
+    make_byte_tokenizer,
+    make_turns,
+    write_chats,
+    write_tokenizer,
+)
+
+QA = make_turns("q", "a")
+SYSTEM = {"role": "system", "content": "s"}
+CALL = {"function": {"name": "f", "arguments": '{"x":"é"}'}}
+WITH_CALL = [QA[0], {"role": "assistant", "content": None, "tool_calls": [CALL]}]
+WITH_CALL += [{"role": "tool", "content": "7"}, QA[1]]
+TEMPLATES = {
+    "appending": TURNS,
+    # As with Qwen 3 and Mistral, a shorter conversation is no prefix of a longer one.
+    "rewriting": "{{ messages | length }}" + TURNS,
+    "marked": "{% for m in messages %}<go>{% if m.role == 'user' %}{{ m.content }}"
+    "{% else %}{%- generation %}{{ m.content }}<end>{% endgeneration -%}{% endif %}"
+    "{% endfor %}",
+}
+
+
+@pytest.fixture
+def notes():
+    return []
+
+
+@pytest.fixture
+def open_chats(tmp_path, notes):
+    def open_(chats, settings="held_out = 0", template=TURNS, policy=None):
+        write_tokenizer(tmp_path / "base", template)
+        write_chats(tmp_path / "c.jsonl", chats)
+        scheme = load_text(f"""model transformer {{ context = 8192 }}
+            data chats {{ files = "c*.jsonl"; batch = 1; {settings} }}
+            train {{ pretrained = "base" }}""")[0]
+        policies = [policy] if policy else []
+        return open_scheme_data(scheme, tmp_path, log=notes.append, policies=policies)
+
+    return open_
+
+
+def list_runs(rows, gap):
+    decode = make_byte_tokenizer().decode
+    runs = itertools.groupby(np.ravel(rows).tolist(), lambda token: token != gap)
+    return sorted(decode([*run], False) for is_text, run in runs if is_text)
+
+
+def read_epoch(data, name):
+    return np.concatenate([data.batch_at(i)[name] for i in range(data.num_examples)])
+
+
+def list_answers(data):
+    return list_runs(read_epoch(data, "y"), -100)
+
+
+@pytest.mark.fast_cases("rewriting")
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_an_epoch_has_each_answer_once_in_any_unicode(open_chats, notes, name):
+    rng, special = random.Random(0), ["<end>", "<go>assistant\n"]
+    texts = [[draw_text(rng, special) for _ in range(2 + i % 5)] for i in range(200)]
+    chats = [make_turns(*each) for each in texts]
+    data = open_chats(chats, template=TEMPLATES[name])
+    assert list_answers(data) == sorted(f"{x}<end>" for t in texts for x in t[1::2])
+    x, y = read_epoch(data, "x"), read_epoch(data, "y")
+    assert x.shape[1] == 512
+    assert np.mean(x >= 0) > 0.9
+    assert ((y[:, :-1] == x[:, 1:]) | (y[:, :-1] < 0) | (x[:, 1:] < 0)).all()
+    if name == "appending":
+        turn = "<go>{role}\n{content}<end>".format_map
+        assert list_runs(x, -1) == sorted("\n".join(map(turn, c)) for c in chats)
+    count = sum(any(token in "".join(t) for token in special) for t in texts)
+    assert f"{count} of 200 conversations spell a special token" in notes[0]
+
+
+def test_tool_calls_are_learned_but_no_results_prompts_or_weights_of_0(open_chats):
+    prompted = {"prompt": make_turns("q", "no", "q"), "completion": QA[1:]}
+    data = open_chats([WITH_CALL, prompted, [QA[0], QA[1] | {"weight": 0}, *QA]])
+    call = '[{"name": "f", "arguments": {"x": "é"}}]<end>'
+    assert list_answers(data) == [call, *["a<end>"] * 3]
+    assert "7<end>\n  <go>assistant\n  [[a<end>]]" in describe_chats(data)
+
+
+def test_all_layouts_and_containers_give_the_same_turns(tmp_path):
+    shared = [{"from": "human", "value": "q\n\ni"}, {"from": "gpt", "value": "a"}]
+    records = [
+        {"messages": [SYSTEM, *make_turns("q\n\ni", "a")]},
+        {"system": "s", "conversations": shared},
+        {"system": "s", "instruction": "q", "input": "i", "output": "a"},
+        {"system": "s", "prompt": "q\n\ni", "completion": [{"text": "a"}]},
+    ]
+    lines, parquet = "\r\n\n".join(map(json.dumps, records)), pa.BufferOutputStream()
+    pq.write_table(pa.Table.from_struct_array(pa.array(records)), parquet)
+    for data in (
+        lines.encode("utf-8-sig"),
+        gzip.compress(lines.encode("utf-16")),
+        json.dumps(records, indent=2).encode(),
+        parquet.getvalue(),
+    ):
+        (tmp_path / "c").write_bytes(data)
+        assert [
+            ([{key: turn[key] for key in SYSTEM} for turn in chat.turns], chat.answers)
+            for chat in read_chats(tmp_path / "c")
+        ] == [(records[0]["messages"], [2])] * 4
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        (b'{"messages": [', "not JSON .*column 15"),
+        (b'{"prompt": "\xe9", "completion": "a"}', "not UTF-8"),
+        ({"prompt": "\ud83d", "completion": "a"}, "surrogate"),
+        ({"text": "a"}, "expected an object with `messages`.*'text'"),
+        ({"messages": 3}, "must be lists"),
+        ({"messages": QA[:1]}, "no answer"),
+        ({"messages": ["q"]}, "message 1 is not an object"),
+        ({"messages": [{"role": "usr"}]}, "the role 'usr'"),
+        ({"messages": make_turns("q", None)}, "`content` of message 2"),
+        ({"messages": make_turns([{"image": "a"}], "a")}, "`content` of message 1"),
+        ({"messages": [QA[1] | {"weight": 0.5}]}, "neither 0 nor 1"),
+        ({"messages": [QA[1] | {"tool_calls": [{}]}]}, "no `name`"),
+    ],
+)
+def test_a_broken_line_is_refused_with_its_number(tmp_path, line, cause):
+    line = line if isinstance(line, bytes) else json.dumps(line).encode()
+    (tmp_path / "c").write_bytes(b'{"prompt": "q", "completion": "a"}\n\n' + line)
+    with pytest.raises(DataError, match=f"c, line 3: .*{cause}"):
+        list(read_chats(tmp_path / "c"))
+
+
+@pytest.mark.slow
+def test_what_is_too_long_is_said_also_from_a_cache(open_chats, notes, tmp_path):
+    chats = [QA, make_turns("q", "b" * 9), make_turns("q" * 9, "c")]
+    for is_corrupt in (False, False, True):
+        for path in tmp_path.glob(".diamond/*.chats") if is_corrupt else ():
+            path.write_bytes(path.read_bytes()[::-1])
+        notes.clear()
+        data = open_chats(chats, "held_out = 0; context = 24")
+        assert list_answers(data) == ["a<end>", "bbbb"]
+        assert "1 of 3 conversations are longer" in notes[0]
+        assert "left out" in notes[1]
+        assert "line 3" in notes[1]
+    changed = open_chats(chats[:1] * 2, "held_out = 0; context = 24")
+    assert changed.fingerprint.digests != data.fingerprint.digests
+
+
+@pytest.mark.slow
+def test_held_out_conversations_are_not_trained_on(open_chats, tmp_path):
+    chats = [make_turns("q", f"{i:02}") for i in range(40)]
+    data = open_chats(chats, "held_out = 25 %")
+    held_out = list_runs(data.held_out()["y"], -100)
+    assert len(held_out) == 10
+    assert sorted(held_out + list_answers(data)) == [f"{i:02}<end>" for i in range(40)]
+    write_chats(tmp_path / "test.jsonl", [QA])
+    data = open_chats(chats, 'held_out = "test.jsonl"')
+    assert list_runs(data.held_out()["y"], -100) == ["a<end>"]
+    with pytest.raises(DataError, match="also held out"):
+        open_chats(chats, 'held_out = "*.jsonl"')
+
+
+@pytest.mark.slow
+def test_a_missing_or_forgetful_template_is_said(open_chats, notes):
+    with pytest.raises(DataError, match="template = plain"):
+        open_chats([QA], template=None)
+    assert list_answers(open_chats([QA], "template = plain", None)) == ["a<end>"]
+    with pytest.raises(DataError, match=r"line 2: .* leaves out tool calls"):
+        open_chats([QA, WITH_CALL], "template = plain")
+    open_chats([[SYSTEM, *QA]], template="{{ messages[1:] | join('', 'content') }}")
+    assert "the template leaves out" in notes[-3]
+    assert "without an end token" in notes[-2]
+
+
+@pytest.mark.slow
+def test_a_policy_counts_conversations_and_not_packed_rows(open_chats):
+    chats = [make_turns("q", f"{i:02}") for i in range(12)]
+    assert open_chats(chats, policy=Policy(rows=12)).num_examples == 1
+    with pytest.raises(DataError, match="fewer than 13 distinct"):
+        open_chats(chats * 50, policy=Policy(rows=13))
+    with pytest.raises(DataError, match=r"reads .*c\.jsonl"):
+        open_chats(chats, policy=Policy(files=("base",)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "cause"),
+    [
+        ("{{ messages.__class__.__name__ }}", "unsafe"),
+        ("{% include 'other.jinja' %}", "no loader"),
+        ("{{ 'x' * 2**30 }}", "memory|characters"),
+        ("{{ 'x' * 5000000 }}", "characters"),
+        ("{% for i in range(99999) %}" * 3 + "{% endfor %}" * 3, "computes for more"),
+        ("\n{% if %}", "its line 2"),
+        ("{{ raise_exception('no system') }}", "no system"),
+    ],
+)
+def test_a_template_has_limits(source, cause):
+    with pytest.raises(DataError, match=cause):
+        ChatTemplate({TEMPLATE: source.encode()}).render(QA)
+
+
+def test_conversations_as_text_are_pointed_to_chats(tmp_path, notes):
+    write_chats(tmp_path / "c.jsonl", [QA] * 9)
+    (tmp_path / "c.txt").write_text('A book about {"messages": []}')
+    open_scheme_data(
+        load_text('data text { files = "c.*" }')[0], tmp_path, log=notes.append
+    )
+    [note] = notes
+    assert "c.jsonl has conversations" in note
