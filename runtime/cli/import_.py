@@ -7,21 +7,13 @@ import click
 
 from diamond.runtime.cli import options
 
-COUNT = click.IntRange(1, 2**20)
+COUNT, FOLDER = click.IntRange(1, 2**20), options.LocalPath(file_okay=False)
+EXAMPLE = "diamondc import distilbert --to base --classes 2"
 
 
-@click.command(
-    "import",
-    epilog=options.format_examples("diamondc import distilbert --to base --classes 2"),
-)
-@click.argument("folder", type=options.LocalPath(file_okay=False))
-@click.option(
-    "--to",
-    required=True,
-    type=options.LocalPath(file_okay=False),
-    metavar="DIR",
-    help="The directory to write: a new one, or an earlier import.",
-)
+@click.command("import", epilog=options.format_examples(EXAMPLE))
+@click.argument("folder", type=FOLDER)
+@click.option("--to", required=True, type=FOLDER, help="New, or an earlier import.")
 @click.option("--classes", type=COUNT, metavar="N", help="Outputs of a new head.")
 @click.option("--length", type=COUNT, metavar="N", help="Tokens; up to 128 by default.")
 @click.option("--size", type=COUNT, metavar="N", help="Height and width of the images.")

@@ -40,9 +40,8 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     # A site has them from the coordinator.
     configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
     config = configs.setdefault(CONFIG, {})
-    names = [
-        str(x) for x in run.read_preprocessing(is_required=False).get("classes", ())
-    ]
+    config.pop("quantization_config", None)  # It may fetch kernels too.
+    names = [*map(str, run.read_preprocessing(is_required=False).get("classes", ()))]
     if len(names) == about.classes and about.library == "timm":
         config |= {"label_names": names, "label_descriptions": None}
     elif len(names) == about.classes:

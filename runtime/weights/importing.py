@@ -12,7 +12,7 @@ import numpy as np
 from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import format_names
-from diamond.dsl.vocabulary import Train, imported
+from diamond.dsl.vocabulary import imported
 from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.model_folder import digest_model
@@ -21,13 +21,9 @@ from diamond.runtime.graphs.graph import describe_array
 from diamond.runtime.graphs.graph_file import format_model
 from diamond.runtime.graphs.interpreter import run_graph
 from diamond.runtime.storage.files import rename
+from diamond.runtime.weights import safetensors
 from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
 from diamond.runtime.weights.imported import open_imported
-from diamond.runtime.weights.safetensors import (
-    read_metadata,
-    read_tensors,
-    write_tensors,
-)
 
 METADATA = {"writer": "diamondc import"}
 TOLERANCE = 1e-3  # of the largest logit: rounding stays far below, and a fault above
@@ -68,8 +64,9 @@ def _check_folders(folder: Path, target: Path) -> None:
         raise ValueError(f"it {problem}")
     if not (folder / CONFIG).is_file():
         raise ValueError(f"it has no `{CONFIG}`, which describes the architecture")
-    read_tensors(folder)  # Its errors name the file, and an index stays in its folder.
-    metadata = (target / SINGLE_FILE).is_file() and read_metadata(target / SINGLE_FILE)
+    safetensors.read_tensors(folder)  # An index may name only safetensors beside it.
+    old = target / SINGLE_FILE
+    metadata = old.is_file() and safetensors.read_metadata(old)
     own = imported.MAX_FILE_BYTES if metadata == METADATA else {}
     if others := sorted({path.name for path in target.glob("*")}.difference(own)):
         raise ValueError(f"no import wrote `{others[0]}` there: choose another `--to`")
@@ -109,11 +106,12 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     preprocessing |= {"format": 1, "classes": expected.shape[-1], **entry}
     (to / imported.PREPROCESSING_FILE).write_bytes(format_json(preprocessing))
     (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
-    write_tensors(to / SINGLE_FILE, tracing.read_weights(model), METADATA)
+    safetensors.write_tensors(to / SINGLE_FILE, tracing.read_weights(model), METADATA)
 
-    opened = open_imported(to, ".", Train())
+    opened = open_imported(to, ".")
     stored, key = opened.graph, jax.random.key(0)
-    tensors = {k: spec.value for k, spec in stored.tensors.items()} | read_tensors(to)
+    tensors = {k: x.value for k, x in stored.tensors.items()}
+    tensors |= safetensors.read_tensors(to)
     run_graph.eval_shape(stored.graphs["train"], [x], tensors, key)
     with jax.default_matmul_precision("highest"):
         [logits], _ = run_graph(stored.graphs["eval"], [x], tensors, key)

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -18,15 +18,9 @@ from diamond.runtime.weights.pretrained_files import GENERATION_CONFIG
 
 NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
-
-
-class Feed(NamedTuple):
-    """How a model gets its input."""
-
-    entry: dict[str, Any]  # of `preprocessing.json`
-    call: Callable[[Any], Any]  # from `x` to logits
-    x: Any  # three examples
-    data: str  # a block for the user's scheme
+LOADING = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
+# An entry of `preprocessing.json`, `x -> logits`, three examples, and a `data` block.
+Feed = tuple[dict[str, Any], Callable[[Any], Any], Any, str]
 
 
 def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, ...]:
@@ -37,8 +31,8 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
     library = "timm" if "architecture" in config else "transformers"
     load = _load_timm if library == "timm" else _load_transformers
     model, task, new, feed = load(folder, to, log, sizes)
-    if sizes.get(option := "size" if "text" in feed.entry else "length"):
-        raise ValueError(f"it takes {min(feed.entry)}s: omit `--{option}`")
+    if sizes.get(option := "size" if "text" in feed[0] else "length"):
+        raise ValueError(f"it takes {min(feed[0])}s: omit `--{option}`")
     return model, {"library": library, "task": task, "new": sorted(new)}, feed
 
 
@@ -77,12 +71,11 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     has_head = re.search("(Sequence|Image)Classification", str(config.architectures))
     has_images = kind in hf.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
     is_encoder = kind in hf.MODEL_FOR_MASKED_LM_MAPPING or config.is_encoder_decoder
+    is_decoder = kind in hf.MODEL_FOR_CAUSAL_LM_MAPPING and not is_encoder
     task, auto = "classification", hf.AutoModelForSequenceClassification
     if has_images:
         auto = hf.AutoModelForImageClassification
-    elif kind in hf.MODEL_FOR_CAUSAL_LM_MAPPING and not (
-        is_encoder or has_head or classes
-    ):
+    elif is_decoder and not (has_head or classes):
         task, auto = "language", hf.AutoModelForCausalLM
     elif kind not in hf.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
         advice = "pass the module to `diamond.run`"
@@ -91,19 +84,15 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
         config.num_labels, config.problem_type = classes, None
     elif task != "language" and not has_head:
         raise ValueError(NO_HEAD)
-    options = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
-    model, info = auto.from_pretrained(
-        folder, config=config, dtype="float32", **options
-    )
+    model, info = auto.from_pretrained(folder, config=config, dtype="float", **LOADING)
     new = {*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])}
-    body = set(model.base_model.state_dict(keep_vars=True).values())
-    tensors = model.state_dict(keep_vars=True)
-    if lost := sorted(name for name in new if tensors[name] in body or not classes):
+    body = tuple(f"{k}." for k, x in model.named_children() if hasattr(x, "base_model"))
+    if lost := sorted(name for name in new if name.startswith(body) or not classes):
         log(f"warning: the folder has no weights that fit {format_names(lost)}")
-    if classes:  # An old head of the same size stands for other classes.
-        name, head = [x for x in model.named_modules() if hasattr(x[1], "weight")][-1]
-        head.reset_parameters()
-        new |= dict(head.named_parameters(name)).keys()
+    for name, layer in model.named_modules():
+        if getattr(layer, "out_features", 0) == classes and not name.startswith(body):
+            layer.reset_parameters()  # An old head of this size had other classes.
+            new |= dict(layer.named_parameters(name)).keys()
     if has_images:
         processor = hf.AutoImageProcessor.from_pretrained(folder, **LOCAL)
         feed = _feed_processor(model, processor, sizes.get("size"))
@@ -111,9 +100,9 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
         processor = hf.AutoTokenizer.from_pretrained(folder, **LOCAL)
         feed = _feed_tokens(model, processor, sizes.get("length"), task)
     model.config.architectures = [type(model).__name__]
-    for part in (model.config, processor):
-        part.save_pretrained(to)
-    if task == "language" and (folder / GENERATION_CONFIG).exists():
+    model.config.save_pretrained(to)
+    processor.save_pretrained(to)
+    if (folder / GENERATION_CONFIG).exists():
         (folder / GENERATION_CONFIG).rename(to / GENERATION_CONFIG)
     model.config.get_text_config().use_cache = False
     return model, task, new, feed
@@ -126,9 +115,8 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
         raise ValueError("it has no `tokenizer.json`: save its tokenizer there")
     if any(tokenizer("a").get("token_type_ids", ())):
         raise ValueError(f"its tokens have several types{NOT_BUILT}")
-    most = min(
-        tokenizer.model_max_length, getattr(config, "max_position_embeddings", 1e9)
-    )
+    positions = getattr(config, "max_position_embeddings", None) or np.inf
+    most = min(tokenizer.model_max_length, positions)
     if (length := length or min(128, most)) > most:
         raise ValueError(f"it takes at most {most:,} tokens: lower `--length`")
     data = 'data text { files = "texts/*.txt" }'
@@ -145,7 +133,7 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     x = np.random.default_rng(0).integers(tokenizer.vocab_size, size=(3, length))
     x[1, length // 2 + 1 :] = -1
     # On the right, padding leaves each token at the position that it has alone.
-    return Feed({"text": {"length": length, "side": "right"}}, call, x, data)
+    return {"text": {"length": length, "side": "right"}}, call, x, data
 
 
 def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
@@ -156,11 +144,9 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
         return np.asarray(processor(image)["pixel_values"][0], float)
 
     old = process("black").shape[-1]
-    for name in ("size", "crop_size"):
-        if size and (sides := getattr(processor, name, None)):
-            setattr(
-                processor, name, {k: n * size // old for k, n in dict(sides).items()}
-            )
+    for key in ("size", "crop_size"):
+        if size and (sides := dict(getattr(processor, key, None) or {})):
+            setattr(processor, key, {k: n * size // old for k, n in sides.items()})
     # Processors spell their scaling in many ways, and two colours reveal it.
     black, sides = process("black"), dict(processor.size)
     std = 1 / (process("white") - black)[:, 0, 0]
@@ -180,4 +166,4 @@ def _feed_images(model: Callable[[Any], Any], image: dict[str, Any]) -> Feed:
         return model(x.permute(0, 3, 1, 2).contiguous())
 
     x = np.random.default_rng(0).random((3, *image["size"], image["channels"]), "f4")
-    return Feed({"image": image}, call, x, 'data images { files = "images" }')
+    return {"image": image}, call, x, 'data images { files = "images" }'

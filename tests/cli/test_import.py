@@ -148,15 +148,13 @@ def test_options_and_files_that_do_not_fit_are_refused(hf, refuse):
 def test_an_import_replaces_only_an_import_and_only_if_it_agrees(
     hf, call, refuse, monkeypatch
 ):
-    save_text_model(hf, "BertForSequenceClassification", num_hidden_layers=0)
+    save_text_model(hf, "XLMRobertaForSequenceClassification", num_hidden_layers=0)
     assert call("import", "theirs", "--to", "base")[0] == 0
     old = read_folder("base")
     assert json.loads(old["preprocessing.json"])["new"] == []
     for name in ("base", "again"):
-        assert (
-            "`classifier.weight`"
-            in call("import", "theirs", "--to", name, "--classes", 2)[1]
-        )
+        _, out, _ = call("import", "theirs", "--to", name, "--classes", 2)
+        assert "anew: `classifier.out_proj.bias` and `classifier.out_proj.w" in out
     assert read_folder("base") == read_folder("again")
     assert read_folder("base")["model.safetensors"] != old["model.safetensors"]
 
