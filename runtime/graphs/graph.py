@@ -103,6 +103,8 @@ class GraphModel:
 
     def call(self, module: Any, args: Any, kwargs: Any) -> Any:
         """Computes the outputs of a `GraphModule` that holds this model's tensors."""
+        if not self.graphs:
+            raise ValueError(f"`{self.name}` has no graph: pass its PyTorch module")
         graph = self.graphs["eval" if module.deterministic else "train"]
         arrays = jax.tree.leaves(args)
         if kwargs or not graph.accepts(arrays):

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 from flax import nnx
 
-import diamond
 from diamond.dsl.load import load_text
 from tests.helpers.launching import environment, wait_for_step
 
@@ -59,19 +58,16 @@ def test_any_job(tmp_path, monkeypatch) -> None:
     assert rude[:, :3].tolist() == [[True, False, False], [False] * 3]
 
 
+@pytest.mark.slow
 def test_from_pytorch(tmp_path, monkeypatch) -> None:
     torch = pytest.importorskip("torch", reason="needs torch")
     names = run_page("from_pytorch", tmp_path, monkeypatch)
-    batch = dict(zip("xy", names["data"].batch_at(0), strict=True))
-    own = {"model": names["Ours"], "batch": batch}
-    program = diamond.compile(names["scheme"], **own, root=tmp_path)
-    start = program.model(program.init(jax.random.key(0)))
+    x, y = names["pairs"].tensors
     with torch.no_grad():
-        expected = names["theirs"](torch.tensor(batch["x"])).numpy()
-    np.testing.assert_allclose(start(batch["x"]), expected, atol=1e-6)
-    trained = names["result"].load_model()(batch["x"])
-    errors = [np.mean((y - batch["y"]) ** 2) for y in (trained, expected)]
-    assert errors[0] < 0.9 * errors[1]
+        outputs = names["model"].eval()(x)
+    trained = names["result"].load_model()
+    np.testing.assert_allclose(trained(x.numpy()), outputs, atol=1e-5)
+    assert ((outputs - y) ** 2).mean() < 0.3 * y.var()
 
 
 def test_what_takes_the_place_of_pytorch_is_in_the_language() -> None:

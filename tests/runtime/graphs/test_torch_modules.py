@@ -197,7 +197,7 @@ def test_a_run_evaluates_and_predicts_without_dropout(tmp_path, loss):
     )
     logits = trained(torch.tensor(BATCH["x"])).detach()
     expected = F.cross_entropy(logits, torch.tensor(BATCH["y"]))
-    assert result.metrics["loss"] == pytest.approx(expected, rel=1e-5)
+    assert result.metrics["loss"] == pytest.approx(expected.item(), rel=1e-5)
     found = diamond.predict(tmp_path / "r", {"x": BATCH["x"]}, model=net)
     if loss is None:
         np.testing.assert_allclose(found["probabilities"], logits.softmax(1), atol=1e-5)
