@@ -108,10 +108,11 @@ class Executables:
         variables = self._init_variables(key)
         # Pretrained weights must be in place before other state is derived from them.
         load_weights = self._context.task.load_weights
+        is_heavy = self.frozen.indices or self._context.plan.num_parameters > 2**20
         if load_weights is not None:
             params = self._load_params(load_weights, key)
             variables = load_weights(variables or {}) or None
-        elif self.frozen.indices and ignores_key(self._lowering.init_params, key):
+        elif is_heavy and ignores_key(self._lowering.init_params, key):
             # The weights are given. An executable would keep them as its constants.
             params = jax.tree.map(
                 lambda x, sharding: put_global_array(np.asarray(x), x.shape, sharding),

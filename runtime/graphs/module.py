@@ -43,7 +43,7 @@ class GraphModule(PoolsVariables):
                 if not isinstance(getattr(layer, part, None), Layer):
                     _attach(layer, part, Layer(), name)
                 layer = getattr(layer, part)
-            value = spec.value
+            value: Any = spec.value
             if value is None:
                 value = weights[name] if weights else jnp.zeros(spec.shape, "float32")
             _attach(layer, last, _make_variable(spec, jnp.asarray(value)), name)

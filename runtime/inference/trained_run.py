@@ -23,6 +23,7 @@ from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.checkpoints.identity import read_saved_scheme
+from diamond.runtime.data.user_arrays import FORMS
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.graphs.module import GraphModule
 from diamond.runtime.models import functionalize, make_module_factory
@@ -37,7 +38,11 @@ from diamond.runtime.storage.run_layout import (
 )
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.tasks.built_in import count_categories, find_experts
-from diamond.runtime.tasks.front_ends import convert_for_inference, make_plugin_model
+from diamond.runtime.tasks.front_ends import (
+    convert_for_inference,
+    is_torch_module,
+    make_plugin_model,
+)
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import extract_evaluations, is_saved, read_records
 from diamond.runtime.training.saved_weights import read_weights
@@ -179,5 +184,9 @@ def build_model(
         model = make_module_factory(
             config, input_shape, len(tensors["head.bias"]), num_categories=count
         )
-    model = convert_for_inference(scheme, model, has_user_loss=run.has_user_loss)
+    if is_torch_module(model):
+        has_own_data = FORMS in run.read_preprocessing(is_required=False)
+        model = convert_for_inference(
+            scheme, model, has_own_data=has_own_data, has_user_loss=run.has_user_loss
+        )
     return functionalize(model), unflatten_mapping(tensors, sep=".")

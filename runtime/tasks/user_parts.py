@@ -10,6 +10,7 @@ import functools
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import cast
 
 import jax
 import optax
@@ -64,7 +65,10 @@ class UserParts:
     forward: Forward | None = None
 
     def with_plugins(
-        self, scheme: Scheme, imported: ImportedModel | None
+        self,
+        scheme: Scheme,
+        imported: ImportedModel | None = None,
+        has_own_data: bool = False,
     ) -> "UserParts":
         """Fills unset fields with the scheme's plugins, and converts PyTorch's."""
         model, loss = imported if self.model is None else self.model, self.loss
@@ -72,8 +76,8 @@ class UserParts:
             model = make_plugin_model(scheme.model, scheme.train.seed)
         if loss is None and isinstance(scheme.train.loss, PluginLoss):
             loss = scheme.train.loss.compute
-        model, loss = convert_for_training(scheme, model, loss, self.optimizer)
-        return replace(self, model=model, loss=loss)
+        parts = replace(self, model=model, loss=loss)
+        return cast(UserParts, convert_for_training(scheme, parts, has_own_data))
 
     def make_task(
         self,

@@ -66,7 +66,7 @@ from diamond.runtime.sums.build import make_passes
 from diamond.runtime.sums.columns import COLUMNS
 from diamond.runtime.sums.explain import describe_passes, rewrite_equations
 from diamond.runtime.sums.passes import Passes
-from diamond.runtime.tasks.front_ends import collect_model_files
+from diamond.runtime.tasks.front_ends import collect_model_files, describe_weights
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
@@ -351,8 +351,8 @@ def open_session(
         prepare_devices()
 
     with wrap_value_errors(), format_1.activate(is_format_1):
-        user_parts = user_parts.with_plugins(scheme, imported)
         inputs, passes = dict(data.fingerprint.preprocessing), None
+        user_parts = user_parts.with_plugins(scheme, imported, FORMS in inputs)
         if regime.has_gradients:
             task = build_task(scheme, root, data, template, user_parts, note)
             if FORMS in inputs:
@@ -371,7 +371,7 @@ def open_session(
         inputs |= describe_pretrained(scheme, root, inputs.get("tokenizer"), note)
         description = user_parts.describe(task)
         if description and num_processes > 1:
-            check_same_settings(peers, description)
+            check_same_settings(peers, description | describe_weights(user_parts.model))
         student = None
         if scheme.distill is not None:
             student_scheme = student_of(scheme)

@@ -2,6 +2,9 @@
 
 import copy
 import random
+import subprocess
+import sys
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -11,6 +14,7 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
+from tests.helpers.launching import environment
 
 torch = pytest.importorskip("torch", reason="needs torch")
 nn, F = torch.nn, torch.nn.functional
@@ -217,3 +221,32 @@ def test_a_plugin_is_seeded_and_gets_images_with_their_channels_first(tmp_path):
     assert runs[0].metrics == runs[1].metrics
     found = diamond.predict(tmp_path / "a", np.zeros((3, 8, 8, 1)))
     assert found["probabilities"].shape == (3, 10)
+
+
+def test_own_data_keeps_its_layout_beside_a_scheme_of_images(tmp_path):
+    scheme, _ = load_text("data digits { }\ntrain { steps = 1 }")
+    diamond.run(
+        scheme, tmp_path / "r", model=Net(), data=diamond.dataset(BATCH, batch=4)
+    )
+    assert diamond.predict(tmp_path / "r", BATCH["x"], model=Net())[
+        "classes"
+    ].shape == (8,)
+
+
+def test_processes_with_other_weights_are_refused(tmp_path):
+    (tmp_path / "job.py").write_text(
+        "import diamond, torch\n"
+        "scheme = diamond.Scheme('a', None, diamond.Digits(), diamond.Train(steps=1),\n"
+        "    mesh=(diamond.Axis('a', 2),), replicas=(diamond.Replicas('a'),))\n"
+        "model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))\n"
+        "diamond.run(scheme, 'run', model=model)\n"
+    )
+    command = [
+        Path(sys.executable).with_name("diamondc"),
+        "launch",
+        "job.py",
+        "-n",
+        "2",
+    ]
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True)
+    assert b"torch.manual_seed" in done.stderr, done.stderr.decode()
