@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.imported import get_folder
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import GatherResults, LogFn, no_log
 from diamond.runtime.data.open_scheme import gather_locally, open_scheme_data
@@ -79,7 +80,9 @@ class SiteSetup:
         data = self._open_data(gather_scans if has_scan else gather_locally, self.note)
         summary = summaries.summarize(scheme, data, self.site)
         if not has_scan:
-            show((data, self._plan_alone(data)))
+            # An imported model may have classes that this site lacks.
+            may_not_fit = get_folder(scheme.model)
+            show(self._preview() if may_not_fit else (data, self._plan_alone(data)))
         gathered = self._gather(link, protocol.SUMMARY, summary)
         for value in gathered:
             try:

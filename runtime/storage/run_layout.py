@@ -165,10 +165,12 @@ class RunDirectory:
         if model_files or (model_files is not None and (folder / GRAPH_FILE).exists()):
             with wrap_os_errors(f"{folder} cannot be written"):
                 files.make_directory(folder)
+                if (folder / SINGLE_FILE).exists():  # Diamond has not put it there.
+                    raise OSError("it has a model's weights: move it out of the run")
                 for name, data in model_files.items():
                     files.write_atomic(folder, name, data)
                 # A start that saved no checkpoint may have had another model.
-                for name in MAX_FILE_BYTES.keys() - {*model_files, SINGLE_FILE}:
+                for name in MAX_FILE_BYTES.keys() - model_files.keys():
                     (folder / name).unlink(missing_ok=True)
         if inputs:
             text = json.dumps(inputs) + "\n"

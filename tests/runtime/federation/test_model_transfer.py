@@ -2,6 +2,7 @@
 
 import shutil
 
+import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Policy
@@ -115,3 +116,30 @@ def test_a_site_fetches_the_model_once_it_agrees(tmp_path, monkeypatch, listing,
     assert all(digest in text for text in study.shown)
     kept = {path.name for path in (study.run_dir / "imported").iterdir()}
     assert kept == listing.keys() - {"model.safetensors"}
+
+
+@pytest.mark.slow
+def test_a_language_models_tokenizer_is_not_sent_back(tmp_path, monkeypatch, sent):
+    data = 'text { files = "{site}.txt"; batch = 4; partition = files }'
+    text = write_scheme(INT8, model=MODEL, data=data, steps=2)
+    study, rng = Consortium(tmp_path, text, monkeypatch), np.random.default_rng(0)
+    write_model(tmp_path / "base", "language")
+    for site in range(2):
+        words = rng.choice(["good", "bad", "very", "film"], 2000)
+        (tmp_path / f"site{site}/{site}.txt").write_text(" ".join(words))
+    study.train()
+    assert "model" in {header["kind"] for header in sent}
+    assert "film" not in str(sent)
+    assert "film" in (study.run_dir / "imported/tokenizer.json").read_text()
+
+
+@pytest.mark.slow
+def test_a_site_may_lack_a_class_of_the_model(tmp_path, monkeypatch):
+    data = 'arrays { file = "{site}.npz"; batch = 4; partition = files }'
+    text = write_scheme(INT8, model=MODEL, data=data, steps=2)
+    study, rng = Consortium(tmp_path, text, monkeypatch), np.random.default_rng(0)
+    write_model(tmp_path / "base", classes=3)
+    for site in range(2):
+        x, y = rng.random((90, 8, 8, 3), np.float32), np.arange(90) % (2 + site)
+        np.savez(tmp_path / f"site{site}/{site}.npz", x=x, y=y)
+    assert study.train().steps == 2

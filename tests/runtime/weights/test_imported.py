@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary import Policy
 from diamond.runtime.data.limits import make_limits
 from diamond.runtime.failures import DataError, Failure
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.session import open_session
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers.imported import write_model
@@ -121,3 +122,13 @@ def test_a_policy_pins_the_digest_of_sha256sum(tmp_path, weights):
     for scheme in (make_scheme(), load_text("model mlp {}; data digits {}")[0]):
         with pytest.raises(DataError, match="`models` do not allow"):
             make_limits(scheme, tmp_path, [policy])
+
+
+def test_a_run_replaces_only_the_model_files_that_it_kept(tmp_path):
+    run = RunDirectory(tmp_path)
+    run.write_inputs({}, {"graph.json": b"1", "config.json": b"1"})
+    run.write_inputs({}, {"graph.json": b"2"})
+    assert [x.read_bytes() for x in (tmp_path / "imported").iterdir()] == [b"2"]
+    write_model(tmp_path / "imported")
+    with pytest.raises(Failure, match="move it out of the run"):
+        run.write_inputs({}, {})
