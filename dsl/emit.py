@@ -20,6 +20,7 @@ from diamond.dsl.syntax.formatter import format_blocks
 from diamond.dsl.syntax.parser import parse_value
 from diamond.dsl.syntax.printer import build_node, build_settings
 from diamond.dsl.syntax.spans import replace_spans
+from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.dsl.vocabulary.arguments import Field
 from diamond.dsl.vocabulary.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.hardware import Hardware
@@ -60,7 +61,16 @@ def _build_blocks(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Block]:
     build_body = partial(_build_body, with_defaults=with_defaults)
     for word, term in (("model", scheme.model), ("data", scheme.data)):
         if term is not None:
-            yield _build_block(word, build_body(term), label=tree.Name(term_name(term)))
+            body = build_body(term)
+            # Beside chats, an omitted `context` has another default.
+            is_usual = (
+                isinstance(term, Transformer) and term.context == Transformer.context
+            )
+            if is_usual and isinstance(scheme.data, Chats) and not with_defaults:
+                body.append(
+                    tree.Setting(tree.Name("context"), build_node(Transformer.context))
+                )
+            yield _build_block(word, body, label=tree.Name(term_name(term)))
     if with_defaults or scheme.train != Train():
         yield _build_block("train", build_body(scheme.train))
     if hardware := list(_build_hardware(scheme, with_defaults)):

@@ -13,6 +13,7 @@ from diamond.dsl.check.imported import advise_import
 from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.data import find_path_problem
+from diamond.dsl.vocabulary.data import _CHAT_CONTEXT, Chats
 from diamond.dsl.vocabulary.hugging_face import (
     CONFIG,
     find_differences,
@@ -27,13 +28,17 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
     """Returns `scheme` with the model's settings taken from `config.json`.
 
     Args:
-        scheme: The scheme as written. It is returned unchanged if its model is not a
-            `transformer` or there is no usable config.
+        scheme: The scheme as written. Without a usable config, a `transformer` takes
+            only the `context` of its chats.
         source: The scheme's file, which `train.pretrained` is relative to.
         ctx: Receives errors about unsupported configs and conflicting settings.
     """
     path = scheme.train.pretrained
-    model = scheme.model
+    model, is_set = scheme.model, ("model", "context") in ctx.spans
+    if isinstance(scheme.data, Chats) and isinstance(model, Transformer) and not is_set:
+        # The model's own default would cut most conversations.
+        model = replace(model, context=scheme.data.context or _CHAT_CONTEXT)
+        scheme = replace(scheme, model=model)
     # Never read outside the scheme's directory. A legality rule reports such paths.
     if path is None or not isinstance(model, Transformer) or find_path_problem(path):
         return scheme
@@ -44,7 +49,7 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
     pretrained_span = ctx.spans["train", "pretrained"]
     try:
         settings = read_settings(directory)
-        if ("model", "context") in ctx.spans:
+        if is_set:
             settings = shorten_context(settings, model.context)
         settings["vocabulary"] = max(settings["vocabulary"], model.vocabulary or 0)
         pretrained_model = replace(model, **settings)

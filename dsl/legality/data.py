@@ -10,6 +10,7 @@ from pathlib import PurePath
 
 from diamond.dsl.diagnostics.source import is_url
 from diamond.dsl.legality.finding import Finding, warn_no_effect
+from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.dsl.vocabulary.data import Arrays, Data, Table, Text, get_path_arguments
 from diamond.dsl.vocabulary.imported import Imported
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -59,6 +60,11 @@ def check_unused_inputs(scheme: Scheme) -> Iterator[Finding]:
 def check_text(scheme: Scheme) -> Iterator[Finding]:
     """Checks the prerequisites of `context`, and of the masks of a `separator`."""
     text = scheme.data
+    match text, scheme.model:
+        case Chats(context=int(size)), Transformer(context=most) if size > most:
+            message = f"rows of {size:,} tokens exceed the model's `context`, {most:,}"
+            fix = "lower it, or remove `context` from `model`"
+            yield Finding("D050", message, ("data", "context"), help=fix)
     if not isinstance(text, Text):
         return
     if text.context is not None and scheme.model is not None:

@@ -29,8 +29,8 @@ from diamond.runtime.storage import files
 FORMAT = 1  # Raise it whenever the same files would give other tokens.
 NUM_AT_ONCE, NUM_PER_REPORT = 100, 100_000
 WARNINGS = {
-    "cut": "are longer than `context`, and lose their end: raise it",
-    "dropped": "have no answer within `context`, and are left out: raise it",
+    "cut": "are longer than a row, and lose their end: raise `context` of `chats`",
+    "dropped": "have no answer within a row, and are left out: raise `context`",
     "special": "spell a special token in a message, which the model reads as that "
     "token; the loss stays on the answers",
     "lost": "have a message or `tools` that the template leaves out: set `template`",

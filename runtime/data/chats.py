@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from diamond.dsl.vocabulary import Chats, Transformer
-from diamond.dsl.vocabulary.data import _IGNORED
+from diamond.dsl.vocabulary.data import _CHAT_CONTEXT, _IGNORED
 from diamond.dsl.vocabulary.imported import MAX_FILE_BYTES
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.chat_template import FILES, FOR_TOOLS, PLAIN, TEMPLATE
@@ -27,7 +27,6 @@ from diamond.runtime.data.sampling import Integers, make_permutation, split_held
 from diamond.runtime.failures import DataError, as_data_error
 
 SEPARATOR = -1
-DEFAULT_CONTEXT = 512
 MAX_HELD_OUT = 2000  # conversations that a fraction holds out
 NUM_CANDIDATES = 1024  # conversations among which a row finds those that fill it
 
@@ -102,7 +101,7 @@ def open_chats(
     config: Chats, root: Path, seed: int, model: Any, base: str | None, log: LogFn
 ) -> ChatDataset:
     """Opens conversations for a model from the folder `base`, or raises `DataError`."""
-    context = config.context or min(DEFAULT_CONTEXT, getattr(model, "context", 2**31))
+    context = config.context or min(_CHAT_CONTEXT, getattr(model, "context", 2**31))
     if folder := find_folder(model, root):
         text: Any = read_preprocessing(folder, "chats").text
         if config.context not in (None, context := text.length):

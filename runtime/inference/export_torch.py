@@ -8,6 +8,7 @@ from diamond.runtime.storage.files import read_regular
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
 from diamond.runtime.weights.imported import read_graph
+from diamond.runtime.weights.pretrained_files import decode_files
 from diamond.runtime.weights.safetensors import Tensors
 
 
@@ -36,12 +37,14 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
         for name, most in imported.MAX_FILE_BYTES.items()
         if name != imported.GRAPH_FILE and (folder / name).exists()
     }
+    saved = run.read_preprocessing(is_required=False)
+    files |= decode_files(saved.get("pretrained", {}))  # Chats may set a `template`.
     about = imported.parse_preprocessing(files.pop(imported.PREPROCESSING_FILE, b""))
     # A site has them from the coordinator.
     configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
     config = configs.setdefault(CONFIG, {})
     config.pop("quantization_config", None)  # It may fetch kernels too.
-    names = [*map(str, run.read_preprocessing(is_required=False).get("classes", ()))]
+    names = [*map(str, saved.get("classes", ()))]
     if len(names) == about.classes and about.library == "timm":
         config |= {"label_names": names, "label_descriptions": None}
     elif len(names) == about.classes:

@@ -10,6 +10,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from diamond import SchemeError
+from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.data.chat_files import read_chats
@@ -226,3 +228,27 @@ def test_conversations_as_text_are_pointed_to_chats(tmp_path, notes):
     )
     [note] = notes
     assert "c.jsonl has conversations" in note
+
+
+@pytest.mark.parametrize(
+    ("model", "data", "context"),
+    [("", "", 512), ("", "context = 2048", 2048), ("context = 128", "", 128)],
+)
+def test_the_model_and_the_loss_follow_the_chats(model, data, context):
+    text = f'model transformer {{ {model} }}\ndata chats {{ files = "c"; {data} }}'
+    scheme = load_text(text)[0]
+    assert (scheme.model.context, scheme.train.loss.ignore) == (context, -100)
+    assert load_text(emit_scheme(scheme))[0] == scheme
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("model transformer { context = 8 }", "exceed the model's"),
+        ("train { loss = cross_entropy(ignore = 0) }", "the target -100"),
+        ("model mlp { }", "consists of tokens"),
+    ],
+)
+def test_settings_that_do_not_fit_are_refused(text, cause):
+    with pytest.raises(SchemeError, match=cause):
+        load_text(text + '\ndata chats { files = "c"; context = 9 }')
