@@ -12,7 +12,7 @@ import numpy as np
 from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import format_names
-from diamond.dsl.vocabulary import imported
+from diamond.dsl.vocabulary import Scheme, imported
 from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.model_folder import digest_model
@@ -108,7 +108,8 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     (to / imported.GRAPH_FILE).write_bytes(format_model(traced))
     safetensors.write_tensors(to / SINGLE_FILE, tracing.read_weights(model), METADATA)
 
-    opened = open_imported(to, ".")
+    opened = open_imported(Scheme("a", imported.Imported(".")), to)
+    assert opened is not None
     stored, key = opened.graph, jax.random.key(0)
     tensors = {k: x.value for k, x in stored.tensors.items()}
     tensors |= safetensors.read_tensors(to)

@@ -41,7 +41,8 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
     name, size = f"local-dir:{folder}", sizes.get("size")
     model = timm.create_model(name, pretrained=True)
-    if size and model.pretrained_cfg.get("fixed_input_size"):
+    is_fixed = model.pretrained_cfg.get("fixed_input_size")
+    if size and (is_fixed or hasattr(model, "dynamic_img_size")):  # It has positions.
         model = timm.create_model(name, pretrained=True, img_size=size)
     loaded = set(model.state_dict(keep_vars=True).values())
     if sizes.get("classes"):
