@@ -39,12 +39,12 @@ def read_preprocessing(folder: Path, source: str) -> imported.Preprocessing:
     with as_data_error(f"{folder / name} cannot be read", (OSError, ValueError)):
         model = imported.parse_preprocessing(read_file(folder, name))
     if model.task == "language":
-        if source == "chats":
+        if source in ("text", "chats"):
             return model
         raise DataError(f"{folder} is a language model: import it with `--classes N`")
     own = "images" if model.image else "table" if model.text else "arrays"
     if source != own:
-        raise DataError(f"{folder} takes no {source}: use `data {own}`")
+        raise DataError(f"{folder} takes no `data {source}`: use `data {own}`")
     return model
 
 

@@ -8,6 +8,7 @@ data source, write a reader in this package and add a case to `open_data`.
 
 import contextlib
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from diamond.dsl.load import verify_scheme
@@ -20,6 +21,7 @@ from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.runtime.data.arrays import DEFAULT_LOSS, open_arrays
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
 from diamond.runtime.data.digits import open_digits
+from diamond.runtime.data.imported import find_folder, read_preprocessing
 from diamond.runtime.data.text import open_text
 from diamond.runtime.failures import DataError
 
@@ -85,6 +87,11 @@ def open_data(
             context = config.context or DEFAULT_CONTEXT
             if isinstance(model, Transformer):
                 context = model.context
+            folder = find_folder(model, root)
+            if folder and (takes := read_preprocessing(folder, "text").text):
+                own = str(folder.relative_to(root) / "tokenizer.json")
+                config = replace(config, tokenizer=config.tokenizer or own)
+                context = config.context or takes.length
             with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
                 return open_text(config, root, seed, context, log)
         case Chats():

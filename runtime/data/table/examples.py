@@ -247,10 +247,9 @@ class ExampleReader:
         for piece, rows in iter_pieces(block, columns, len(bit_sums)):
             numbers, targets = layout.read_numbers(piece), self._read_targets(piece)
             # Checksum the raw values: imputation and scaling depend on other blocks.
-            if text:
-                check(b"\0".join(text.read(piece)), targets.data)
-            elif not self.is_exact:
-                check(numbers.data, targets.data)
+            if not self.is_exact:
+                raw = b"\0".join(text.read(piece)) if text else numbers.data
+                check(raw, targets.data)
             elif not is_checked:  # A CRC would take as long as decoding.
                 bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
                 bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()

@@ -22,9 +22,8 @@ from diamond.runtime.data.table.source import RowBlock, count_rows, load_or_comp
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage.untrusted_json import parse_json
 
-PADDING = -1
-TEXTS_PER_CALL = 256  # The tokenizer needs about 100 times the memory of its texts.
-HEAD_CHARACTERS = 32  # for each token that the model takes
+TEXTS_PER_CALL = 256  # The tokenizer needs many times the memory of its texts.
+HEAD_CHARACTERS = 32  # of a long text are tokenized, for each token of the model
 OBJECT_BYTES = 48  # what Python adds to each text
 MAX_UNCACHED_ROWS = 10_000
 
@@ -47,8 +46,8 @@ class TextColumn(NamedTuple):
         return np.asarray(column.cast(pa.binary()).to_numpy())
 
     def tokenize(self, texts: NDArray[Any]) -> NDArray[Any]:
-        """Turns a result of `read` into `int32[rows, length]`."""
-        tokens = np.full((len(texts), self.length), PADDING, np.int32)
+        """Turns a result of `read` into `int32[rows, length]`, with -1 as padding."""
+        tokens = np.full((len(texts), self.length), -1, np.int32)
         for row, encoding in zip(tokens, self._encode(texts), strict=True):
             encoding.truncate(self.room, direction=self.cut_side)
             ids = self.tokenizer.post_process(encoding).ids
@@ -62,7 +61,6 @@ class TextColumn(NamedTuple):
         size = HEAD_CHARACTERS * self.length
         head = slice(-size, None) if self.cut_side == "left" else slice(size)
         for start in range(0, len(texts), TEXTS_PER_CALL):
-            # `tokenizers` raises plain `Exception`.
             with as_data_error(f"`{self.name}` cannot be tokenized", (Exception,)):
                 part = [text.decode() for text in texts[start : start + TEXTS_PER_CALL]]
                 heads = encode([text[head] for text in part])

@@ -1,4 +1,4 @@
-"""Images beside an imported model have the pixels of its library."""
+"""Data beside an imported model has the pixels and tokens of its library."""
 
 import json
 
@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary import Images, Imported, Scheme, Table
+from diamond.dsl.vocabulary import Images, Imported, Scheme, Table, Text
 from diamond.runtime.data import DataError, open_data
 from diamond.runtime.data.imported import Framing
 from diamond.runtime.data.pixels import decode_image
@@ -91,6 +91,13 @@ def test_the_default_size_gets_a_warning_if_it_is_written():
     assert not load_text(text % "")[1]
     [warning] = load_text(text % "; size = [32, 32]")[1]
     assert "`size` has no effect" in warning.message
+
+
+def test_a_language_model_brings_its_tokenizer_and_context(tmp_path):
+    imported.write_model(tmp_path / "model", "language")
+    (tmp_path / "a.txt").write_text("film " * 500)
+    x = open_data(Text(1, "a.txt"), tmp_path, model=MODEL).batch_at(0)["x"]
+    assert x.tolist() == [[imported.WORDS.index("film")] * imported.LENGTH]
 
 
 @pytest.mark.slow
