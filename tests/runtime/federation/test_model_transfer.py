@@ -120,7 +120,7 @@ def test_a_site_fetches_the_model_once_it_agrees(tmp_path, monkeypatch, listing,
 
 @pytest.mark.slow
 def test_a_language_models_tokenizer_is_not_sent_back(tmp_path, monkeypatch, sent):
-    data = 'text { files = "{site}.txt"; batch = 4; partition = files }'
+    data = 'text { files = "{site}.txt"; batch = 4; held_out = 0; partition = files }'
     text = write_scheme(INT8, model=MODEL, data=data, steps=2)
     study, rng = Consortium(tmp_path, text, monkeypatch), np.random.default_rng(0)
     write_model(tmp_path / "base", "language")
