@@ -186,12 +186,12 @@ def _describe_shortage(
 
 
 # `mallopt` parameter numbers from <malloc.h>.
-_TRIM_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -4, -8
+_TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -3, -4, -8
 # The largest multiple of 4 KiB that fits in a C int.
 _MAX_TRIM_BYTES = 2**31 - 2**12
 
 
-def keep_memory() -> bool:
+def keep_memory(max_block_bytes: int | None = None) -> bool:
     """Configures glibc's malloc to retain freed memory, which speeds up CPU steps.
 
     XLA's CPU client allocates a program's temporary buffers on every call. By default
@@ -200,6 +200,10 @@ def keep_memory() -> bool:
     exchange, the process stays at its peak memory usage.
 
     Call this before creating any array. It affects the entire process.
+
+    Args:
+        max_block_bytes: Larger blocks do go back. glibc often cannot fit an aligned
+            block into the gap that an equal one has left, and then holds several.
 
     Returns:
         Whether the settings were applied. False if the allocator is not glibc's.
@@ -212,5 +216,7 @@ def keep_memory() -> bool:
     if sys.platform != "linux" or mallopt is None:
         return False
     # Serve all threads from one heap, never use mmap, and avoid shrinking the heap.
-    settings = ((_ARENA_MAX, 1), (_MMAP_MAX, 0), (_TRIM_THRESHOLD, _MAX_TRIM_BYTES))
+    settings = [(_ARENA_MAX, 1), (_MMAP_MAX, 0), (_TRIM_THRESHOLD, _MAX_TRIM_BYTES)]
+    if max_block_bytes:  # An old glibc refuses the first, and then gets no second.
+        settings += [(_MMAP_THRESHOLD, max_block_bytes), (_MMAP_MAX, 2**16)]
     return all(mallopt(name, value) == 1 for name, value in settings)

@@ -22,6 +22,8 @@ PROBE = """
     # PR_SET_THP_DISABLE: where huge pages happen to be free, a fault maps 2 MiB.
     ctypes.CDLL(None).prctl(41, *map(ctypes.c_ulong, (1, 0, 0, 0)))
     kept = keep_memory() if sys.argv[1] == "keep" else True
+    if sys.argv[1] == "limit":
+        keep_memory(max_block_bytes=2**24)
     faults()
     print(faults() if kept else 0)
 """
@@ -38,3 +40,4 @@ def faults(mode: str) -> int:
 def test_memory_is_used_again() -> None:
     assert faults("keep") < 100
     assert faults("leave") > 1000
+    assert faults("limit") > 1000
