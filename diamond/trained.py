@@ -29,8 +29,8 @@ def export(
 
     Args:
         out: The run directory.
-        to: A `.safetensors` file. For a `transformer` model, this may instead be a
-            directory, which is written in the Hugging Face `transformers` format.
+        to: A `.safetensors` file. For a `transformer` or an imported model, this may
+            instead be a directory, in the format of `transformers` or timm.
         adapter: Export only the LoRA weights trained by `train.adapt`. A directory is
             then written in the `peft` format.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. Defaults to the dtype of the run's

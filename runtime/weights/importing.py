@@ -94,6 +94,9 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
 
     torch.manual_seed(0)  # Sites that import for themselves get the same head.
     model, preprocessing, (entry, call, x, data) = load_model(folder, to, log, **sizes)
+    for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():
+        log(f"warning: `{name}` is left out, so an export will lack it")
+        (to / name).rename(folder / f"{name}.unused")
     if preprocessing["new"]:
         log(f"initialized anew: {format_names(preprocessing['new'])}")
     with torch.no_grad():

@@ -41,8 +41,10 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
     name, size = f"local-dir:{folder}", sizes.get("size")
     model = timm.create_model(name, pretrained=True)
-    is_fixed = model.pretrained_cfg.get("fixed_input_size")
-    if size and (is_fixed or hasattr(model, "dynamic_img_size")):  # It has positions.
+    if getattr(model, "dynamic_img_size", False):  # Resample its positions only once.
+        sides = size or tuple(model.pretrained_cfg["input_size"][1:])
+        model = timm.create_model(name, True, img_size=sides, dynamic_img_size=False)
+    elif size and model.pretrained_cfg.get("fixed_input_size"):
         model = timm.create_model(name, pretrained=True, img_size=size)
     loaded = set(model.state_dict(keep_vars=True).values())
     if sizes.get("classes"):
@@ -154,6 +156,8 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
     resize = sides.get("shortest_edge") or [sides["height"], sides["width"]]
     if share := getattr(processor, "crop_pct", None):  # ConvNeXt's rule
         resize = int(resize / share) if resize < 384 else [resize, resize]
+    elif model.config.model_type == "levit" and isinstance(resize, int):
+        resize = resize * 256 // 224
     image = {"size": black.shape[1:], "channels": channels, "resize": resize}
     image["mean"], image["std"] = np.round([-black[:, 0, 0] * std, std], 7).tolist()
     image["interpolation"] = Image.Resampling(processor.resample).name.lower()
