@@ -126,4 +126,4 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     log(f"`{stored.name}` takes {stored.graphs['eval'].inputs[0]}, and {finding}")
     size = format_bytes(sum(size for size, _ in opened.listing.values()))
     log(f"size: {size}\ndigest: {digest_model(opened.listing)}")
-    return data
+    return str(data)

@@ -153,7 +153,7 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
     # Processors spell their scaling in many ways, and two colours reveal it.
     black, sides = process("black"), dict(processor.size)
     std = 1 / (process("white") - black)[:, 0, 0]
-    resize = sides.get("shortest_edge") or [sides["height"], sides["width"]]
+    resize: Any = sides.get("shortest_edge") or [sides["height"], sides["width"]]
     if share := getattr(processor, "crop_pct", None):  # ConvNeXt's rule
         resize = int(resize / share) if resize < 384 else [resize, resize]
     elif model.config.model_type == "levit" and isinstance(resize, int):
