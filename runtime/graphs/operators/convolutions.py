@@ -1,7 +1,8 @@
 """Convolutions. They move the channels last, and XLA cancels the moves in between."""
 
+from collections import namedtuple
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -15,14 +16,8 @@ from diamond.runtime.graphs.operators.table import row
 
 _MAX_PATCHES = 1024  # at a time, so that they stay in the cache
 _RUNS = lax.GatherDimensionNumbers((1,), (), (0,))
-
-
-class _Window(NamedTuple):
-    stride: Sizes
-    pads: list[tuple[int, int]]
-    spread: Sizes  # the dilation of the input
-    dilation: Sizes
-    groups: int
+# `spread` is the dilation of the input.
+_Window = namedtuple("_Window", "stride pads spread dilation groups")
 
 
 @row("convolution")
@@ -43,8 +38,9 @@ def _convolution(
     # With few pixels, rearranging them costs less than rearranging the weight.
     is_small = x[:, 0].size <= 2 * len(weight) * np.prod(stride) and not transposed
     shifts = is_small if groups == 1 else weight.shape[:2] == (groups, 1)
-    shifts &= weight[0, 0].size < 50
-    on_cpu = partial(_convolve_shifts if shifts else _convolve_on_cpu, window)
+    on_cpu: Any = partial(_convolve_on_cpu, window)
+    if shifts and 0 < weight[0, 0].size < 50:  # The slices need not be kept.
+        on_cpu = jax.checkpoint(partial(_convolve_shifts, window), prevent_cse=False)
     x, own = jnp.moveaxis(x, 1, -1), partial(_convolve, window)
     y = lax.platform_dependent(x, weight, cpu=on_cpu, default=own)
     return jnp.moveaxis(y if bias is None else y + bias, -1, 1)
@@ -80,12 +76,8 @@ def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
     dx, _ = jax.vjp(partial(_convolve, window), *saved)[1](dy)
     # The barriers keep XLA from fusing copies into loops that it cannot vectorize.
     x, dy = lax.optimization_barrier((_pad(window, saved[0]), dy))
-    outputs, inputs, *kernel = saved[1].shape
+    (outputs, inputs, *kernel), (stride, *_, dilation, groups) = saved[1].shape, window
     offsets = lax.iota(int, x.size).reshape(x.shape)[..., 0]
-
-    def locate(sizes: Sizes, steps: Sizes) -> Array:
-        dims = zip(sizes, (1, *steps), strict=True)
-        return offsets[*(slice(0, n * step, step) for n, step in dims)].ravel()
 
     def add(total: Array, part: tuple[Array, Array]) -> tuple[Array, None]:
         at = lax.optimization_barrier((part[0][:, None] + taps[::run]).reshape(-1, 1))
@@ -93,11 +85,13 @@ def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
         patches = patches.reshape(size, len(taps), -1, inputs)
         return total + jnp.einsum("pgo,ptgi->goti", part[1], patches), None
 
-    starts = locate(dy.shape[:-1], window.stride)
-    taps = locate((1, *kernel), window.dilation)
-    run = kernel[-1] if window.dilation[-1] == 1 else 1  # Taps that lie together.
+    starts, taps = (
+        offsets[:, *(slice(0, None, n) for n in steps)][*map(slice, sizes)].ravel()
+        for sizes, steps in [(dy.shape[:-1], stride), ((1, *kernel), dilation)]
+    )
+    run = kernel[-1] if dilation[-1] == 1 else 1  # Taps that lie together.
     size = next(n for n in range(_MAX_PATCHES, 0, -1) if len(starts) % n == 0)
-    dy = dy.reshape(-1, size, window.groups, outputs // window.groups)
+    dy = dy.reshape(-1, size, groups, outputs // groups)
     total = jnp.zeros((*dy.shape[2:], len(taps), inputs), x.dtype)
     total = lax.scan(add, total, (starts.reshape(-1, size), dy))[0].astype(dx.dtype)
     return dx, lax.optimization_barrier(total.mT.reshape(saved[1].shape))

@@ -20,21 +20,19 @@ def drop_out(x: Array, p: float, train: bool | None, draw: Draw) -> tuple[Array,
         raise ValueError(f"`p` is {p}, which is no probability")
     if train is False or p == 0:
         return x, jnp.ones(x.shape, bool)
-    is_kept = _rand(draw, "float32", x.shape) >= p
+    is_kept = _rand(draw, dtype="float32", size=x.shape) >= p
     return jnp.where(is_kept, x * (1 / (1 - p) if p < 1 else 0), 0), is_kept
 
 
-def _sample(
-    law: Any, draw: Draw, dtype: Any = None, size: Sizes = (), x: Any = 0.0
-) -> Any:
+def _sample(law: Any, draw: Draw, dtype: Any, size: Sizes = (), x: Any = 0.0) -> Any:
     return draw(partial(law, dtype=dtype or jnp.result_type(x)), size or jnp.shape(x))
 
 
-_rand = row("rand", "rand_like")(partial(_sample, random.uniform))
-_randn = row("randn", "randn_like")(partial(_sample, random.normal))
+_rand = row("rand", "rand_like")(partial(_sample, random.uniform, dtype=None))
+_randn = row("randn", "randn_like")(partial(_sample, random.normal, dtype=None))
 row("uniform")(lambda x, from_, to, draw: from_ + (to - from_) * _rand(draw, x=x))
 row("exponential")(lambda x, lambd, draw: -jnp.log(_rand(draw, x=x) + 1e-17) / lambd)
-row("randperm")(lambda n, dtype, draw: draw(random.bits, (n,)).argsort().astype(dtype))
+row("randperm")(lambda n, dtype, draw: _rand(draw, size=[n]).argsort().astype(dtype))
 
 
 @row("randint", "randint_like")
@@ -46,8 +44,8 @@ def _randint(
 
 
 @row("bernoulli")
-def _bernoulli(x: Array, draw: Draw, p: Array | float | None = None) -> Any:
-    return (_rand(draw, "float32", x.shape) < (x if p is None else p)).astype(x.dtype)
+def _bernoulli(x: Array, draw: Draw, p: Any = None) -> Any:
+    return (_rand(draw, size=x.shape) < (x if p is None else p)).astype(x.dtype)
 
 
 @row("normal", "normal_functional")

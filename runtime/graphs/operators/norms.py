@@ -1,6 +1,5 @@
 """Layer, group and batch normalization."""
 
-import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
@@ -27,9 +26,8 @@ def _layer_norm(
 ) -> Arrays:
     mean, variance = _compute_moments(x, range(-len(normalized_shape), 0))
     scale = lax.rsqrt(variance + eps)
-    return _scale_and_shift((x - mean) * scale, weight, bias), *lax.stop_gradient(
-        (mean, scale)
-    )
+    y = _scale_and_shift((x - mean) * scale, weight, bias)
+    return y, *lax.stop_gradient((mean, scale))
 
 
 @row("native_group_norm")
@@ -52,16 +50,14 @@ def _batch_norm(
     running_mean: Array | float = 0.0, running_var: Array | float = 1.0,
 ) -> Arrays:  # fmt: skip
     x = jnp.moveaxis(x, 1, -1)
-    mean, variance = running = jnp.asarray(running_mean), jnp.asarray(running_var)
+    mean, variance = running = jnp.array([running_mean, running_var])
     if training:
         mean, variance = map(jnp.ravel, _compute_moments(x, range(x.ndim - 1), axes))
         count = x.size // len(mean) * lax.axis_size(axes)
         if count == 1:
             raise ValueError("a channel has only one value: train on a larger batch")
-        news = mean, variance * (count / (count - 1))
-        running = jax.tree.map(
-            lambda a, b: (1 - momentum) * a + momentum * b, running, news
-        )
+        new = jnp.array([mean, variance * (count / (count - 1))])
+        running = (1 - momentum) * running.reshape(2, -1) + momentum * new
     scale = lax.rsqrt(variance + eps)
     y = _scale_and_shift(x - mean, scale if weight is None else scale * weight, bias)
     return jnp.moveaxis(y, -1, 1), *lax.stop_gradient((mean, scale, *running))

@@ -39,7 +39,7 @@ def _adapt(size: int, count: int) -> Array:
     return jnp.where(positions * count < edges[1:], positions, size)
 
 
-def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, Array]:
+def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, ...]:
     """Returns each window's first maximum, which takes the gradient, and its index."""
     rank, at = len(windows), jnp.zeros((1, 1), int)
     for size, window in zip(x.shape[-rank:], windows, strict=True):
@@ -53,22 +53,20 @@ def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, Array]:
     indices = jnp.take_along_axis(at[None], pixels[:, at].argmax(2), 2, mode="clip")
     y = jnp.take_along_axis(pixels, indices, 1, mode="clip")
     shape = (*x.shape[: -rank - 1], *map(len, windows), -1)
-    y, indices = (jnp.moveaxis(a.reshape(shape), -1, -rank - 1) for a in (y, indices))
-    return y, indices
+    return tuple(jnp.moveaxis(a.reshape(shape), -1, -rank - 1) for a in (y, indices))
 
 
 def _max_pool(
     rank: int, x: Array, kernel_size: Sizes, stride: Sizes, padding: Sizes,
     dilation: Sizes, ceil_mode: bool,
-) -> tuple[Array, Array]:  # fmt: skip
+) -> tuple[Array, ...]:  # fmt: skip
     settings = kernel_size, stride or kernel_size, padding, dilation
     windows, reduce = _slide(x, rank, ceil_mode, *settings)
-    y, indices = _find_maxima(x, windows)
+    find, own = partial(_find_maxima, x, windows), partial(reduce, -math.inf, lax.max)
     if max(dilation) > 1 or x.dtype.kind != "f":
-        return y, indices
+        return find()
     # XLA's own pooling suits accelerators, and takes four times as long on a CPU.
-    own = partial(reduce, -math.inf, lax.max)
-    return lax.platform_dependent(cpu=lambda: y, default=own), indices
+    return lax.platform_dependent(cpu=lambda: find()[0], default=own), find()[1]
 
 
 def _avg_pool(
@@ -90,7 +88,7 @@ for _rank in (2, 3):
 
 
 @row("adaptive_max_pool2d", "adaptive_max_pool3d")
-def _adaptive_max_pool(x: Array, output_size: Sizes) -> tuple[Array, Array]:
+def _adaptive_max_pool(x: Array, output_size: Sizes) -> tuple[Array, ...]:
     return _find_maxima(x, list(map(_adapt, x.shape[-len(output_size) :], output_size)))
 
 
@@ -105,7 +103,7 @@ def _adaptive_avg_pool(x: Array, output_size: Sizes) -> Array:
 
 @row("upsample_nearest2d.vec", "upsample_bilinear2d.vec")
 def _resize(
-    x: Array, output_size: Any, scale_factors: Any, align_corners: Any = None
+    x: Array, output_size: Sizes, scale_factors: Any, align_corners: bool | None = None
 ) -> Array:
     x = jnp.moveaxis(x, 1, -1)
     for i, size in enumerate(x.shape[1:3]):

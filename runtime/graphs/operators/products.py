@@ -11,10 +11,8 @@ from diamond.runtime.graphs.operators.table import row
 
 row("mm.default", "bmm.default")(lambda x, mat2: x @ mat2)
 row("silu")(lambda x: nn.silu(x))
-row("_softmax")(lambda x, dim, half_to_float: nn.softmax(x, dim if x.ndim else ()))
-row("_log_softmax")(
-    lambda x, dim, half_to_float: nn.log_softmax(x, dim if x.ndim else ())
-)
+row("_softmax")(lambda x, dim, half_to_float: nn.softmax(x, (dim,)[: x.ndim]))
+row("_log_softmax")(lambda x, dim, half_to_float: nn.log_softmax(x, (dim,)[: x.ndim]))
 
 
 @row("addmm.default")
@@ -25,7 +23,7 @@ def _addmm(x: Array, mat1: Array, mat2: Array, beta: float, alpha: float) -> Arr
 @row("linear")
 def apply_linear(x: Array, weight: Array, bias: Array | None = None) -> Array:
     """Multiplies by a weight in PyTorch's layout, `[out, in]`."""
-    y = jnp.inner(x.reshape(-1, x.shape[-1]), weight)
+    y = jnp.inner(lax.collapse(x, 0, -1), weight)
     y = y.reshape(x.shape[:-1] + weight.shape[:-1])
     return y if bias is None else y + bias
 
@@ -51,7 +49,7 @@ def _attend(
     scores = jnp.matmul(query, key.mT, preferred_element_type=wide)
     scores *= query.shape[-1] ** -0.5 if scale is None else scale
     if is_causal:
-        scores = jnp.where(jnp.tri(*scores.shape[-2:], dtype=bool), scores, -jnp.inf)
+        scores += jnp.triu(jnp.full(scores.shape[-2:], -jnp.inf), 1)
     if attn_mask is not None:
         is_bool = attn_mask.dtype == bool
         scores += jnp.where(attn_mask, 0, -jnp.inf) if is_bool else attn_mask
@@ -63,9 +61,8 @@ def _attend(
 
 @row("embedding")
 def _embed(
-    weight: Array, indices: Array, padding_idx: int, scale_grad_by_freq: bool,
-    sparse: bool,
-) -> Array:  # fmt: skip
+    weight: Any, indices: Any, padding_idx: int, scale_grad_by_freq: bool, sparse: bool
+) -> Array:
     if scale_grad_by_freq:  # The counts would depend on how the batch is split.
         raise ValueError("`scale_grad_by_freq` is not built yet")
     rows = weight.at[indices].get(mode="fill", wrap_negative_indices=False)

@@ -388,6 +388,19 @@ def test_max_pooling_keeps_nan_and_never_picks_padding():
     aten.assert_matches("max_pool2d_with_indices", x, [3], [1], [1], [2])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("platform", ["cpu", "cuda", "tpu"])
+def test_only_a_cpu_gathers_windows(platform):
+    def loss(weight, x):
+        y = find_row("convolution")(x, weight, None, [1], [1], [1], False, [0], 1)
+        return find_row("max_pool2d_with_indices")(y, [2], [], [0], [1], False)[0].sum()
+
+    traced = jax.jit(jax.grad(loss)).trace(*np.ones((2, 3, 3, 3, 3), np.float32))
+    text = traced.lower(lowering_platforms=(platform,)).as_text()
+    assert ("stablehlo.gather" in text) == (platform == "cpu")
+    assert ("stablehlo.scatter" in text) == (platform == "cpu")
+
+
 def assert_graph_matches(function, x, module=None):
     """Traces a function, compares its values and gradients, and returns the graph."""
     torch = aten.import_torch()
