@@ -133,7 +133,7 @@ def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
     if not isinstance(turn, dict):
         raise ValueError(f"{name} is not an object with `role` and `content`")
     turn = {key: value for key, value in turn.items() if value not in (None, [])}
-    role = str(turn.get("role", turn.get("from"))).lower()
+    role = str(turn.get("role", turn.get("from"))).strip().lower()
     content = turn.get(
         "content", turn.get("value", "" if "tool_calls" in turn else None)
     )

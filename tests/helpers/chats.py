@@ -35,7 +35,10 @@ def make_byte_tokenizer(special=("<go>", "<end>")):
 def write_tokenizer(folder, template=TURNS, tokenizer=None):
     folder.mkdir(exist_ok=True)
     (tokenizer or make_byte_tokenizer()).save(str(folder / "tokenizer.json"))
-    settings = {"chat_template": template, "eos_token": {"content": "<end>"}}
+    settings = {
+        "chat_template": template,
+        "eos_token": {"__type": "AddedToken", "content": "<end>"},
+    }
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
 
 

@@ -3,6 +3,8 @@
 import json
 import random
 import shutil
+import subprocess
+import sys
 
 import jax
 import numpy as np
@@ -111,3 +113,30 @@ def test_served_sites_send_neither_chats_nor_a_tokenizer(tmp_path, monkeypatch):
     files = decode_files(inputs["pretrained"])
     assert files["chat_template.jinja"].decode() == TEMPLATE
     assert b"rose" in files["tokenizer.json"]
+
+
+def test_an_imported_model_has_the_loss_of_the_built_in_one(tmp_path, monkeypatch):
+    pytest.importorskip("transformers", reason="needs torch and transformers")
+    monkeypatch.chdir(tmp_path)
+
+    def call(line):
+        command = [sys.executable, "-m", "diamond.runtime.cli", *line.split()]
+        subprocess.run(command, input=b"rose\n", check=True)
+
+    write_files(tmp_path)
+    call("import base --to graph --length 24")
+    (tmp_path / "own.jinja").write_text(f"sky {TEMPLATE}")
+    losses = []
+    for name, model, data, train in (
+        ("a", "transformer { context = 96 }", "batch = 2", 'pretrained = "base"'),
+        ("b", 'imported { folder = "graph" }', "batch = 12", ""),
+    ):
+        (tmp_path / "a.diamond").write_text(f"""model {model}
+            data chats {{ files = "c.*"; held_out = 0; template = "own.jinja"; {data} }}
+            train {{ steps = 1; {train} }}""")
+        losses.append(diamond.run(diamond.load("a.diamond"), name).loss)
+        call(f"sample {name} --chat --tokens 2")
+        call(f"export {name} --to out{name}/")
+        assert "sky" in (tmp_path / f"out{name}/chat_template.jinja").read_text()
+    assert losses[0] == pytest.approx(losses[1], abs=1e-5)
+    assert (tmp_path / "graph/chat_template.jinja").read_text() == TEMPLATE
