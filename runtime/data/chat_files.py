@@ -158,4 +158,4 @@ def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
                 used["arguments"] = _parse_json(used.get("arguments"), subject) or {}
             case _:
                 raise ValueError(f"a tool call of {name} has no `name`")
-    return turn | {"role": ROLES[role], "content": content}
+    return {**turn, "role": ROLES[role], "content": content}
