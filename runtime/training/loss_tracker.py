@@ -67,7 +67,8 @@ class LossTracker:
             jax.block_until_ready(self._pending[step - 1])
             # Until the first record, show this process's own loss, which sends nothing.
             if step <= self.schedule.log_every and self.schedule.min_loss_steps == 1:
-                first_loss = average_local_shards(self._pending[step - 1]["loss"])
+                with np.errstate(invalid="ignore"):  # `flush` reports a divergence.
+                    first_loss = average_local_shards(self._pending[step - 1]["loss"])
                 self.progress.report_loss(step - 1, first_loss)
             self.progress.advance(step - 1)
         if (step - 1) % self.schedule.log_every == 0:

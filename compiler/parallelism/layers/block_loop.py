@@ -11,6 +11,7 @@ training step supplies a `BlockFeed` that gathers them inside the loop.
 """
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from functools import partial
@@ -38,6 +39,7 @@ Leaves = list[jax.Array]
 MIN_LOOPED_BLOCKS = 16
 # Smaller arrays cost little to stack, and compile faster so than in a `switch`.
 MAX_STACKED_VALUES = 2**15
+_MAX_RANK = 32
 _CHEAP_OPS = {"add", "sub", "mul", "div", "neg", "max", "select_n", "integer_pow"}
 
 
@@ -172,6 +174,11 @@ def scan_blocks(
 def _is_worth_saving(primitive: Any, *operands: Any, **params: Any) -> bool:
     """Like `saves_activations`, but recomputes what XLA would fuse if unrolled."""
     is_cheap = primitive.name in _CHEAP_OPS
+    if primitive.name == "dot_general" and operands[1].ndim == 2:
+        # LoRA's second product is as large as its layer's, at a fraction of the work.
+        [dims, _], _ = params["dimension_numbers"]
+        depth = math.prod(operands[0].shape[dim] for dim in dims)
+        is_cheap = depth <= _MAX_RANK and 16 * depth**2 <= operands[1].size
     return not is_cheap and saves_activations(primitive, *operands, **params)
 
 
