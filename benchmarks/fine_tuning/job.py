@@ -1,33 +1,65 @@
-"""What both sides train, and what they report. It imports neither JAX nor PyTorch."""
+"""What all sides train, and what they report. It imports neither JAX nor PyTorch."""
 
-import itertools
 import json
+import random
 import resource
-import statistics
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-RANK, BATCH, CONTEXT, STEPS, LEARNING_RATE = 8, 2, 128, 6, 1e-3
+RANK, ALPHA, LEARNING_RATE = 8, 16, 1e-3
+# A packed batch has about as many chats as TRL's default batch of 8.
+BATCH, CONTEXT = 2, 256
 # In the directory that the driver prepares.
-BASE, TOKENS = "base", "tokens.npz"
+BASE, CHATS, HELD_OUT = "base", "chats.jsonl", "held_out.jsonl"
+THINGS = ("rope", "map", "lantern", "anchor", "barrel", "flag", "kettle", "spyglass")
+PLACES = ("below deck", "by the mast", "in the galley", "under the stairs")
+SAILORS = ("cook", "mate", "lookout", "carpenter", "cabin boy")
+DEEDS = ("moved", "cleaned", "mended", "dropped", "borrowed")
+TIMES = ("at dawn", "during the storm", "last week", "before we left port")
 
 
-def report(step_ends: Sequence[float], checkpoint: Path, adapter_bytes: int) -> None:
+def write_chats(root: Path, seed: int) -> None:
+    """Writes chats of one to three questions, with answers of one to four sentences."""
+    rng = random.Random(seed)
+
+    def make_chat() -> str:
+        turns = [("system", "You are a sailor.")]
+        for thing in rng.sample(THINGS, rng.choice([1, 1, 1, 1, 1, 1, 2, 3])):
+            answer = f"Ahoy! The {thing} is {rng.choice(PLACES)}, captain."
+            for _ in range(rng.choice([0, 0, 1, 3])):
+                sailor, deed, time = map(rng.choice, (SAILORS, DEEDS, TIMES))
+                answer += f" The {sailor} {deed} it {time}."
+            turns += [("user", f"Where is the {thing}?"), ("assistant", answer)]
+        messages = [{"role": role, "content": text} for role, text in turns]
+        return json.dumps({"messages": messages}) + "\n"
+
+    for name, count in ((CHATS, 32), (HELD_OUT, 8)):
+        (root / name).write_text("".join(make_chat() for _ in range(count)))
+
+
+def report(
+    step_ends: Sequence[float], evaluation_seconds: float, losses: Sequence[float]
+) -> None:
     """Prints a side's figures as JSON.
 
     Args:
         step_ends: The process's processor time at the end of each step.
-        checkpoint: Directory with all that a checkpoint adds to the disk.
-        adapter_bytes: Size of the trained parameters.
+        evaluation_seconds: What the evaluation before the first step took.
+        losses: The held-out loss before and after the epoch.
     """
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    size = sum(path.stat().st_size for path in checkpoint.rglob("*") if path.is_file())
+    usage, steps = resource.getrusage(resource.RUSAGE_SELF), len(step_ends)
+    unit = 2**20 if sys.platform == "darwin" else 2**10
     figures = {
+        "steps": steps,
         "first step, s": step_ends[0],
-        "step, s": statistics.median(b - a for a, b in itertools.pairwise(step_ends)),
-        "peak memory, MiB": peak / (2**20 if sys.platform == "darwin" else 2**10),
-        "checkpoint / adapter": size / adapter_bytes,
+        "  less evaluation, s": step_ends[0] - evaluation_seconds,
+        # The first step, which compiles, counts as the mean of the others.
+        "epoch, s": (step_ends[-1] - step_ends[0]) * steps / (steps - 1),
+        "whole process, s": usage.ru_utime + usage.ru_stime,
+        "peak memory, MiB": usage.ru_maxrss / unit,
+        "held-out loss before": losses[0],
+        "held-out loss after": losses[-1],
     }
     print(json.dumps(figures))

@@ -1,4 +1,4 @@
-"""Diamond's side, in a process of its own: `train ROOT OUT` or `export ROOT OUT`."""
+"""Diamond's side, in a process of its own: `diamond|export ROOT SEED`."""
 
 import sys
 import time
@@ -13,51 +13,57 @@ from flax import nnx
 import diamond
 from benchmarks.fine_tuning import job
 
+# The optimizer has TRL's defaults.
+SCHEME = f"""
+model transformer {{ context = {job.CONTEXT} }}
+data chats {{ files = "{job.CHATS}"; held_out = "{job.HELD_OUT}"; batch = {job.BATCH} }}
+train {{
+  pretrained = "{job.BASE}"
+  adapt      = lora(rank = {job.RANK}, alpha = {job.ALPHA})
+  optimizer  = adam(lr = {job.LEARNING_RATE})
+  clip       = 1.0
+  steps      = 1 epochs
+  seed       = SEED
+}}
+"""
 
-def _run(root: Path, out: Path) -> diamond.TrainingResult:
-    scheme = diamond.Scheme(
-        "tune",
-        diamond.read_transformer(root / job.BASE, context=job.CONTEXT),
-        diamond.Arrays(file=job.TOKENS, batch=job.BATCH, held_out=0),
-        diamond.Train(
-            pretrained=job.BASE,
-            adapt=diamond.Lora(rank=job.RANK),
-            optimizer=diamond.Call("adamw", (("lr", job.LEARNING_RATE),)),
-            steps=job.STEPS,
-        ),
-    )
-    return diamond.run(scheme, out, root, progress=False)
+
+def _run(root: Path, seed: str) -> diamond.TrainingResult:
+    (root / "tune.diamond").write_text(SCHEME.replace("SEED", seed))
+    return diamond.run(diamond.load(root / "tune.diamond"), root / "diamond", root)
 
 
-def train(root: Path, out: Path) -> None:
+def train(root: Path, seed: str) -> None:
     """Trains with `diamond.run`, which also writes the base and a checkpoint."""
-    ends: list[float] = []
-    take_step = diamond.Program.step
+    ends, evaluations = [], []
+    take_step, evaluate = diamond.Program.step, diamond.Program.evaluate_parts
 
     def take_timed_step(*arguments: Any) -> Any:
         outputs = jax.block_until_ready(take_step(*arguments))
         ends.append(time.process_time())
         return outputs
 
-    # A run reports only every tenth step.
-    with mock.patch.object(diamond.Program, "step", take_timed_step):
-        result = _run(root, out)
-    assert result.program is not None
-    leaves = jax.tree.leaves_with_path(result.program.abstract_state.params)
-    sizes = (
-        4 * x.size for path, x in leaves if "adapter" in jax.tree_util.keystr(path)
-    )
-    job.report(ends, result.checkpoint, sum(sizes))
+    def evaluate_timed(*arguments: Any, **options: Any) -> Any:
+        start, parts = time.process_time(), evaluate(*arguments, **options)
+        evaluations.append((time.process_time() - start, parts[0]["loss"]))
+        return parts
+
+    with mock.patch.multiple(
+        diamond.Program, step=take_timed_step, evaluate_parts=evaluate_timed
+    ):
+        _run(root, seed)
+    seconds, losses = zip(*evaluations, strict=True)
+    job.report(ends, seconds[0], losses)
 
 
-def export(root: Path, out: Path) -> None:
+def export(root: Path, seed: str) -> None:
     """Exports a finished run both ways, and saves the logits of its own model."""
-    model = _run(root, out).load_model()
-    diamond.export(out, root / "merged")
-    diamond.export(out, root / "adapter", adapter=True)
-    tokens = np.load(root / job.TOKENS)["x"][:1]
+    model = _run(root, seed).load_model()
+    diamond.export(root / "diamond", root / "merged")
+    diamond.export(root / "diamond", root / "adapter", adapter=True)
+    tokens = np.arange(64)[None]
     np.save(root / "logits.npy", nnx.jit(lambda model: model(tokens))(model))
 
 
 if __name__ == "__main__":
-    {"train": train, "export": export}[sys.argv[1]](*map(Path, sys.argv[2:]))
+    {"diamond": train, "export": export}[sys.argv[1]](Path(sys.argv[2]), sys.argv[3])
