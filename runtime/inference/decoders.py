@@ -120,7 +120,7 @@ class CachedDecoder:
         self, part: str, params: Params, block: Params, inputs: Any, cache: Any
     ) -> Any:
         """Computes one part of the model, so that all blocks share a compilation."""
-        (tokens, position, x), results = inputs, {}
+        (tokens, position, x), results = inputs, dict[str, Any]()
         module = self._model.merge(
             {**params, "blocks": dict.fromkeys(self._blocks, block)}
         )
