@@ -61,7 +61,7 @@ def export(root: Path, seed: str) -> None:
     model = _run(root, seed).load_model()
     diamond.export(root / "diamond", root / "merged")
     diamond.export(root / "diamond", root / "adapter", adapter=True)
-    tokens = np.arange(64)[None]
+    tokens = np.array([job.PROBE])
     np.save(root / "logits.npy", nnx.jit(lambda model: model(tokens))(model))
 
 

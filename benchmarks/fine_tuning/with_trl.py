@@ -87,7 +87,7 @@ def train(root: Path, mode: str, seed: int) -> None:
 def compare(root: Path) -> None:
     """Prints how far the logits of each export, and the base's, are from Diamond's."""
     expected = np.load(root / "logits.npy")
-    tokens = torch.arange(expected.shape[1])[None]
+    tokens = torch.tensor([job.PROBE])
 
     def measure(model: Any) -> float:
         with torch.no_grad():
