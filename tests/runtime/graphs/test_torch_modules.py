@@ -245,7 +245,7 @@ def test_processes_with_other_weights_are_refused(tmp_path):
         Path(sys.executable).with_name("diamondc"),
         "launch",
         "job.py",
-        "-n",
+        "--hosts",
         "2",
     ]
     done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True)
