@@ -22,9 +22,16 @@ _Window = namedtuple("_Window", "stride pads spread dilation groups")
 
 @row("convolution")
 def _convolution(
-    x: Array, weight: Array, bias: Array | None, stride: Sizes, padding: Sizes,
-    dilation: Sizes, transposed: bool, output_padding: Sizes, groups: int,
-) -> Array:  # fmt: skip
+    x: Array,
+    weight: Array,
+    bias: Array | None,
+    stride: Sizes,
+    padding: Sizes,
+    dilation: Sizes,
+    transposed: bool,
+    output_padding: Sizes,
+    groups: int,
+) -> Array:
     settings = stride, padding, dilation, output_padding, [1]
     stride, low, dilation, extra, spread = expand_settings(x.ndim - 2, *settings)
     pads = [(p, p) for p in low]

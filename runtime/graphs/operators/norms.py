@@ -32,9 +32,15 @@ def _layer_norm(
 
 @row("native_group_norm")
 def _group_norm(
-    x: Array, weight: Array | None, bias: Array | None,
-    N: int, C: int, HxW: int, group: int, eps: float,
-) -> Arrays:  # fmt: skip
+    x: Array,
+    weight: Array | None,
+    bias: Array | None,
+    N: int,
+    C: int,
+    HxW: int,
+    group: int,
+    eps: float,
+) -> Arrays:
     groups = x.reshape(N, group, -1)
     mean, variance = _compute_moments(groups, [2])
     scale = lax.rsqrt(variance + eps)
@@ -45,10 +51,16 @@ def _group_norm(
 @row("_native_batch_norm_legit_functional", "_native_batch_norm_legit.no_stats")
 @row("_native_batch_norm_legit_no_training")
 def _batch_norm(
-    x: Array, weight: Array | None, bias: Array | None, momentum: float, eps: float,
-    axes: tuple[str, ...], training: bool = False,
-    running_mean: Array | float = 0.0, running_var: Array | float = 1.0,
-) -> Arrays:  # fmt: skip
+    x: Array,
+    weight: Array | None,
+    bias: Array | None,
+    momentum: float,
+    eps: float,
+    axes: tuple[str, ...],
+    training: bool = False,
+    running_mean: Array | float = 0.0,
+    running_var: Array | float = 1.0,
+) -> Arrays:
     x = jnp.moveaxis(x, 1, -1)
     mean, variance = running = jnp.array([running_mean, running_var])
     if training:

@@ -57,9 +57,14 @@ def _find_maxima(x: Array, windows: list[Array]) -> tuple[Array, ...]:
 
 
 def _max_pool(
-    rank: int, x: Array, kernel_size: Sizes, stride: Sizes, padding: Sizes,
-    dilation: Sizes, ceil_mode: bool,
-) -> tuple[Array, ...]:  # fmt: skip
+    rank: int,
+    x: Array,
+    kernel_size: Sizes,
+    stride: Sizes,
+    padding: Sizes,
+    dilation: Sizes,
+    ceil_mode: bool,
+) -> tuple[Array, ...]:
     settings = kernel_size, stride or kernel_size, padding, dilation
     windows, reduce = _slide(x, rank, ceil_mode, *settings)
     find, own = partial(_find_maxima, x, windows), partial(reduce, -math.inf, lax.max)
@@ -70,9 +75,15 @@ def _max_pool(
 
 
 def _avg_pool(
-    rank: int, x: Array, kernel_size: Sizes, stride: Sizes, padding: Sizes,
-    ceil_mode: bool, count_include_pad: bool, divisor_override: int | None,
-) -> Any:  # fmt: skip
+    rank: int,
+    x: Array,
+    kernel_size: Sizes,
+    stride: Sizes,
+    padding: Sizes,
+    ceil_mode: bool,
+    count_include_pad: bool,
+    divisor_override: int | None,
+) -> Any:
     settings = kernel_size, stride or kernel_size, padding, [1]
     windows, reduce = _slide(x, rank, ceil_mode, *settings)
     counts = jnp.ones((), x.dtype)

@@ -39,9 +39,16 @@ def _gelu(x: Array, approximate: str) -> Array:
 
 @row("scaled_dot_product_attention")
 def _attend(
-    query: Array, key: Array, value: Array, attn_mask: Array | None, dropout_p: float,
-    is_causal: bool, scale: float | None, enable_gqa: bool, draw: Draw,
-) -> Array:  # fmt: skip
+    query: Array,
+    key: Array,
+    value: Array,
+    attn_mask: Array | None,
+    dropout_p: float,
+    is_causal: bool,
+    scale: float | None,
+    enable_gqa: bool,
+    draw: Draw,
+) -> Array:
     if enable_gqa:
         heads = query.shape[-3]
         key, value = (a.repeat(heads // a.shape[-3], -3) for a in (key, value))
@@ -71,9 +78,16 @@ def _embed(
 
 @row("_embedding_bag", "_embedding_bag_forward_only")
 def _embed_bags(
-    weight: Array, indices: Array, offsets: Array, scale_grad_by_freq: bool, mode: int,
-    sparse: bool, per_sample_weights: Any, include_last_offset: bool, padding_idx: int,
-) -> tuple[Array]:  # fmt: skip
+    weight: Array,
+    indices: Array,
+    offsets: Array,
+    scale_grad_by_freq: bool,
+    mode: int,
+    sparse: bool,
+    per_sample_weights: Any,
+    include_last_offset: bool,
+    padding_idx: int,
+) -> tuple[Array]:
     """Omits the results that only PyTorch's own gradient reads."""
     rows = _embed(weight, indices, padding_idx, scale_grad_by_freq, sparse)
     rows *= 1 if per_sample_weights is None else per_sample_weights[:, None]
@@ -109,9 +123,18 @@ def _step(kind: str, weights: Any, state: list[Array], x: Array) -> tuple[Any, A
 
 
 def _recur(
-    kind: str, x: Array, hx: Any, params: list[Array], has_biases: bool, train: bool,
-    num_layers: int, dropout: float, bidirectional: bool, batch_first: bool, draw: Draw,
-) -> tuple[Array, ...]:  # fmt: skip
+    kind: str,
+    x: Array,
+    hx: Any,
+    params: list[Array],
+    has_biases: bool,
+    train: bool,
+    num_layers: int,
+    dropout: float,
+    bidirectional: bool,
+    batch_first: bool,
+    draw: Draw,
+) -> tuple[Array, ...]:
     """Scans over time, so that a program does not grow with the sequence."""
     time, ways = 1 if batch_first else 0, 2 if bidirectional else 1
     count, ends = len(params) // num_layers // ways, []
