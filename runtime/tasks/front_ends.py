@@ -98,7 +98,6 @@ def _check_scheme(scheme: Scheme) -> None:
     """Refuses what needs the blocks or the tables of Flax, which a graph has lost."""
     words = [term_name(x) for _, x in iter_strategies(scheme, Pipeline, Rows)]
     words += ["remat"] * (scheme.train.remat != "none")
-    words += ["offload = parameters"] * (scheme.train.offload == "parameters")
     if words:
         raise ValueError(
             f"`{words[0]}` cannot split a PyTorch model into its layers{NOT_BUILT}: "

@@ -81,7 +81,8 @@ class _Traces:
         form = treedef, marks, owner is not None and not owner.deterministic
         found = (x for x in self._known if x[0] == form and x[1].accepts(arrays))
         if not (known := next(found, None)):
-            known = form, *self._trace(treedef.unflatten(marks), arrays, form[2])
+            marked = jax.tree.unflatten(treedef, marks)
+            known = form, *self._trace(marked, arrays, form[2])
             self._known.append(known)
         _, graph, result = known
         if owner is not None:

@@ -79,6 +79,11 @@ def test_it_follows_the_reference(name):
     follow_copies(pair, batch_at, steps=4, tolerance=1e-10)
 
 
+def test_offloaded_parameters_are_refused():
+    with pytest.raises(ValueError, match="not built yet: use `offload = optimizer`"):
+        build(replicas(), "offload = parameters")
+
+
 def test_products_take_bf16():
     losses = []
     for precision in ("fp32", "bf16"):
@@ -95,7 +100,6 @@ def test_products_take_bf16():
     ("sharing", "train"),
     [
         (replicas(), "remat = block"),
-        (replicas(), "offload = parameters"),
         ("parallelism { pipeline(microbatches = 2) over a }", ""),
         ("parallelism { rows over a }", ""),
     ],
