@@ -109,6 +109,7 @@ class Executables:
         # Pretrained weights must be in place before other state is derived from them.
         load_weights = self._context.task.load_weights
         is_heavy = self.frozen.indices or self._context.plan.num_parameters > 2**20
+        is_heavy = is_heavy and not isinstance(key, jax.core.Tracer)
         if load_weights is not None:
             params = self._load_params(load_weights, key)
             variables = load_weights(variables or {}) or None
