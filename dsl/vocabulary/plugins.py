@@ -50,8 +50,9 @@ class PluginModel(PluginTerm):
     def takes_rngs(self) -> bool:
         """Whether it can make an nnx module."""
         function: Any = self.function
-        if hasattr(function, "load_state_dict"):  # PyTorch's `__init__` takes anything.
-            return False
+        bases = getattr(function, "__mro__", ())
+        if any(base.__module__.startswith("torch.nn.") for base in bases):
+            return False  # Its `__init__` may take anything.
         callee = function.__init__ if inspect.isclass(function) else function
         known = inspect.signature(callee).parameters.values()
         return any(x.name == "rngs" or x.kind is x.VAR_KEYWORD for x in known)
