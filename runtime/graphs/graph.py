@@ -1,6 +1,5 @@
 """A model as data: the names of its tensors, and graphs of operators that read them."""
 
-import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -9,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from numpy.typing import NDArray
 
-from diamond.runtime.graphs.operators.table import SUPPLIED, find_row
+from diamond.runtime.graphs.operators.table import SUPPLIED, find_row, list_arguments
 
 # All floats of a graph have the run's precision, and its widest integers are JAX's.
 DTYPES = ("float", "int", "int32", "int16", "int8", "uint8", "bool", "complex")
@@ -137,7 +136,7 @@ def check_node(node: Node) -> None:
     row = find_row(node.op)
     if row is None:
         raise ValueError(f"the operator `{node.op}` is not supported")
-    known = inspect.signature(row).parameters
+    known = list_arguments(row)
     for name in node.args:
         if name not in known or name in SUPPLIED:
             raise ValueError(f"the argument `{name}` of `{node.op}` is not supported")

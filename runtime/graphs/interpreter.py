@@ -1,7 +1,6 @@
 """Runs a graph in JAX, one row of the operator table after the other."""
 
 import functools
-import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -9,8 +8,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.step.model_variables import is_float
 from diamond.runtime.graphs.graph import Graph, Node, Ref, iter_refs
-from diamond.runtime.graphs.operators.table import PRODUCTS, find_row
+from diamond.runtime.graphs.operators.table import PRODUCTS, find_row, list_arguments
 from diamond.runtime.models.example_keys import make_shared_key
 
 MAX_VALUES = 2**40  # in one result, for the global batch
@@ -51,7 +51,7 @@ def run_graph(
         value, old = jax.lax.stop_gradient(jnp.asarray(frame.read(ref))), tensors[name]
         if value.shape != old.shape:
             raise ValueError(f"the graph changes the shape of the buffer `{name}`")
-        if axes and _is_float(value) and ref not in frame.pooled:
+        if axes and is_float(value) and ref not in frame.pooled:
             value = jax.lax.pmean(value, axes)
         updates[name] = value.astype(old.dtype)
     return [jnp.asarray(frame.read(ref)) for ref in graph.outputs], updates
@@ -84,8 +84,9 @@ class _Frame:
             value = value.weight + jnp.tensordot(value.b, value.a, 1)
         if isinstance(value, list | tuple):
             return [self.read(x, dtype) for x in value]
-        is_float = hasattr(value, "dtype") and _is_float(value)
-        return value.astype(dtype or self._float) if is_float else value
+        if hasattr(value, "dtype") and is_float(value):
+            return value.astype(dtype or self._float)
+        return value
 
     def run(self, index: int, node: Node) -> None:
         """Computes the next node."""
@@ -106,7 +107,7 @@ class _Frame:
         if (word := args.get("dtype")) is not None:
             wide = {"float": self._float, "int": int, "complex": complex}
             args["dtype"] = jnp.result_type(wide.get(word, word))
-        wanted = _list_arguments(row)
+        wanted = list_arguments(row)
         if "draw" in wanted:
             args["draw"] = self._make_draw(index, node.batch_dim)
         if "axes" in wanted:
@@ -142,12 +143,3 @@ class _Frame:
             return jnp.moveaxis(drawn, 0, batch_dim)
 
         return draw
-
-
-@functools.cache
-def _list_arguments(row: Callable[..., Any]) -> frozenset[str]:
-    return frozenset(inspect.signature(row).parameters)
-
-
-def _is_float(array: Any) -> bool:
-    return bool(jnp.issubdtype(array.dtype, jnp.floating))

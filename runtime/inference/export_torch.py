@@ -3,8 +3,8 @@
 from diamond.dsl.vocabulary import imported
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.data.imported import read_file
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.storage.files import read_regular
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
 from diamond.runtime.weights.imported import read_graph
@@ -33,8 +33,8 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     """Returns the files that `transformers` or timm needs beside the weights."""
     folder = run.directory / imported.KEPT_FOLDER
     files = {
-        name: read_regular(folder, name, most)
-        for name, most in imported.MAX_FILE_BYTES.items()
+        name: read_file(folder, name)
+        for name in imported.MAX_FILE_BYTES
         if name != imported.GRAPH_FILE and (folder / name).exists()
     }
     saved = run.read_preprocessing(is_required=False)

@@ -14,7 +14,6 @@ from diamond.dsl.vocabulary.groups import find_group
 from diamond.dsl.vocabulary.hugging_face import SINGLE_FILE
 from diamond.dsl.vocabulary.imported import (
     GRAPH_FILE,
-    MAX_FILE_BYTES,
     PREPROCESSING_FILE,
     get_folder,
     parse_preprocessing,
@@ -22,11 +21,11 @@ from diamond.dsl.vocabulary.imported import (
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.imported import read_file
 from diamond.runtime.data.model_folder import list_model_files
 from diamond.runtime.failures import DataError, InvalidSchemeError, as_data_error
 from diamond.runtime.graphs.graph import GraphModel
 from diamond.runtime.graphs.graph_file import parse_model
-from diamond.runtime.storage.files import read_regular
 from diamond.runtime.tasks.imported import ImportedModel
 from diamond.runtime.weights.safetensors import read_tensors
 from diamond.runtime.weights.start import start_from_weights
@@ -60,9 +59,7 @@ def start_model(
 def read_graph(folder: Path) -> GraphModel:
     """Reads the graph in a run's `KEPT_FOLDER`, or raises `DataError`."""
     with as_data_error(f"{folder / GRAPH_FILE} cannot be read", (OSError, ValueError)):
-        return _parse_graph(
-            read_regular(folder, GRAPH_FILE, MAX_FILE_BYTES[GRAPH_FILE])
-        )
+        return _parse_graph(read_file(folder, GRAPH_FILE))
 
 
 def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:

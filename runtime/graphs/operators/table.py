@@ -9,6 +9,8 @@ Two more arguments come from the interpreter, for rows that name them:
     axes    the mesh axes over which batch statistics are pooled
 """
 
+import functools
+import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -32,6 +34,12 @@ def row(*names: str) -> Callable[[R], R]:
         return function
 
     return enter
+
+
+@functools.cache
+def list_arguments(function: Row) -> frozenset[str]:
+    """Returns the names of a row's arguments."""
+    return frozenset(inspect.signature(function).parameters)
 
 
 def find_row(name: str) -> Row | None:
