@@ -34,6 +34,8 @@ MAX_LISTED_CLASSES = 20
 NO_TARGET = "the table has no `target`: add `target = COLUMN`"
 # Batch key of the optional per-example weights, whose mean over the training set is 1.
 EXAMPLE_WEIGHT = "w"
+# Keys of the further columns that a table may give a model that learns by sums.
+EVENT, OFFSET, CLUSTER = ROLES = "event", "offset", "cluster"
 # Checkpoint key of the digest of all data, and key prefix of per-file digests.
 CONTENTS_KEY = "data contents"
 # Key prefix of the digest of a file whose name stays at its site.

@@ -10,6 +10,7 @@ Multicore" (2006).
 """
 
 from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import jax
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from diamond.runtime.failures import RunError
 
 Arrays = dict[str, NDArray[Any]]
+Records = list[dict[str, Any]]  # the rows of a table, with None for an empty cell
 # Key of an optional statistic: the loss, summed over rows. The run logs its mean.
 LOSS = "loss"
 
@@ -40,6 +42,25 @@ class Rows(NamedTuple):
     x: NDArray[Any]
     y: NDArray[Any]
     weights: NDArray[Any]
+
+
+class StudyRows(Rows):
+    """The `Rows` that a pass yields. They still unpack into three arrays.
+
+    Attributes:
+        roles: Further columns by their role, if the table has them: `EVENT` is 1.0 or
+            0.0, `OFFSET` is added to the score, and equal `CLUSTER`s are one group.
+        min_rows: The fewest rows that this site's policy allows behind a count.
+    """
+
+    roles: Mapping[str, NDArray[Any]] = MappingProxyType({})
+    min_rows: int = 1
+
+    def with_features(self, x: NDArray[Any]) -> "StudyRows":
+        """Returns the same rows with other features."""
+        rows = StudyRows(x, self.y, self.weights)
+        rows.roles, rows.min_rows = self.roles, self.min_rows
+        return rows
 
 
 class Columns(NamedTuple):
@@ -86,10 +107,13 @@ class Sums(NamedTuple):
         export: `params -> arrays`, the model without the state of its solver.
         is_rough: `params -> whether estimates will do for the next pass`. A site with
             many rows then reads a sample, and scales its sums up.
+        needs_whole_site: `params -> whether the next pass takes all rows of a site as
+            one chunk`, for statistics that add up over sites but not over their parts.
+        tabulate_more: `params -> further tables`, by their names.
     """
 
     init: Callable[[int], Arrays]
-    statistics: Callable[[Arrays, Rows], Arrays]
+    statistics: Callable[[Arrays, StudyRows], Arrays]
     update: Callable[[Arrays, Arrays], Arrays]
     done: Callable[[Arrays, Arrays], bool]
     predict: Callable[[Any, jax.Array], jax.Array] | None = None
@@ -98,9 +122,11 @@ class Sums(NamedTuple):
     )
     report: Callable[[dict[str, float]], dict[str, float]] = dict
     max_passes: int | None = None
-    tabulate: Callable[[Arrays], list[dict[str, Any]]] = lambda params: []
+    tabulate: Callable[[Arrays], Records] = lambda params: []
     export: Callable[[Arrays], Arrays] = dict
     is_rough: Callable[[Arrays], bool] = lambda params: False
+    needs_whole_site: Callable[[Arrays], bool] = lambda params: False
+    tabulate_more: Callable[[Arrays], dict[str, Records]] = lambda params: {}
 
 
 # Builds a built-in model from its term, the columns and `train.tolerance`. It raises

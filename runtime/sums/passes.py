@@ -19,12 +19,19 @@ import optax
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
 from diamond.runtime.data import Batch, Dataset
-from diamond.runtime.data.dataset import ALL_ROWS, GatherResults
+from diamond.runtime.data.dataset import ALL_ROWS, ROLES, GatherResults
 from diamond.runtime.data.open_scheme import gather_locally
 from diamond.runtime.data.sites import SiteCounts, SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
-from diamond.runtime.sums.rows import add_up, list_blocks, make_rows
+from diamond.runtime.sums.contract import (
+    LOSS,
+    Arrays,
+    Columns,
+    FitError,
+    StudyRows,
+    Sums,
+)
+from diamond.runtime.sums.rows import add_up, join_blocks, list_blocks, make_rows
 
 # Beside the model's parameters: where the all-reduce leaves its result, and `done`.
 TOTALS, IS_DONE = "diamond_totals", "diamond_is_done"
@@ -87,13 +94,14 @@ class Passes:
         self._start = _to_arrays(sums.init(seed), "`init`")
         width = len(columns.features)
         zeros: Batch = {"x": np.zeros((1, width))}
+        zeros |= {role: np.zeros(1) for role in ROLES if role in self.row_shapes}
         with np.errstate(all="ignore"):
             probe = sums.statistics(self._start, make_rows(zeros, data.num_classes))
         self.shapes = {k: x.shape for k, x in _to_arrays(probe, "`statistics`").items()}
         # The last number is the weight of the rows, by which the loss is divided.
         size = sum(map(math.prod, self.shapes.values())) + 1
         # Adding up large statistics must not cost more than computing them.
-        self._chunk_rows = max(max(CHUNK_VALUES, size) // width, 256)
+        self._chunk_rows = max(max(CHUNK_VALUES, size) // max(width, 1), 256)
         if not isinstance(data, SiteDataset):
             counts = SiteCounts(columns.num_rows, count_held_out(data), {})
             data = SiteDataset({0: data}, (counts,), data.num_classes, data.fingerprint)
@@ -160,7 +168,7 @@ class Passes:
         return {k: np.array(params[k]).astype(x.dtype) for k, x in self._start.items()}
 
     def _sum_shard(self, params: Arrays, shard: int) -> Any:
-        def summarize(rows: Rows) -> Any:
+        def summarize(rows: StudyRows) -> Any:
             sums = self.sums.statistics(params, rows)
             if {k: np.shape(x) for k, x in sums.items()} != self.shapes:
                 raise FitError(
@@ -173,7 +181,12 @@ class Passes:
         num_parts = self.data.shape[0] // len(self.data.counts)
         site, part = divmod(shard, num_parts)
         data = self.data.datasets[site]
-        blocks = list_blocks(data, self._chunk_rows, part, num_parts)
+        if not self.sums.needs_whole_site(params):
+            blocks = list_blocks(data, self._chunk_rows, part, num_parts)
+        elif part == 0:
+            blocks = join_blocks(list_blocks(data, self._chunk_rows, 0, 1))
+        else:  # The site's first device has all of its rows.
+            blocks = []
         is_rough = self._may_sample and self.sums.is_rough(params)
         return add_up(summarize, data, blocks, is_rough)
 

@@ -12,9 +12,9 @@ from threadpoolctl import ThreadpoolController  # type: ignore[import-untyped]
 
 from diamond.runtime.data import Batch, DataError, Dataset
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
+from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, ROLES, concat_batches
 from diamond.runtime.data.sampling import count_sampled_rows
-from diamond.runtime.sums.contract import Rows
+from diamond.runtime.sums.contract import StudyRows
 
 CHUNKS_PER_BLOCK = 32  # of data in memory
 MAX_THREADS = 4  # Each holds a piece of a table, and more would wait for the GIL.
@@ -28,7 +28,10 @@ class Block(NamedTuple):
 
 
 def add_up(
-    function: Callable[[Rows], Any], data: Dataset, blocks: list[Block], is_rough: bool
+    function: Callable[[StudyRows], Any],
+    data: Dataset,
+    blocks: list[Block],
+    is_rough: bool,
 ) -> Any:
     """Returns the sum of `function` over the chunks of some of a site's `blocks`.
 
@@ -79,7 +82,16 @@ def list_blocks(data: Any, size: int, part: int, num_parts: int) -> list[Block]:
     ]
 
 
-def make_rows(batch: Batch, num_classes: int | None, weight_unit: float = 1.0) -> Rows:
+def join_blocks(blocks: list[Block]) -> list[Block]:
+    """Returns the same rows as a single chunk."""
+    chunks = [chunk for block in blocks for chunk in block.chunks]
+    num_rows = sum(block.num_rows for block in blocks)
+    return [Block(num_rows, iter([concat_batches(chunks)]))] if chunks else []
+
+
+def make_rows(
+    batch: Batch, num_classes: int | None, weight_unit: float = 1.0
+) -> StudyRows:
     """Converts a batch of any kind of data to the types of the contract."""
     x = np.asarray(batch["x"], np.float64)
     count = len(x)
@@ -90,11 +102,13 @@ def make_rows(batch: Batch, num_classes: int | None, weight_unit: float = 1.0) -
             f"{list(y.shape[1:])}: store a number, or the index of a class"
         )
     weights = batch.get(EXAMPLE_WEIGHT)
-    return Rows(
+    rows = StudyRows(
         x if x.ndim == 2 else x.reshape(count, math.prod(x.shape[1:])),
         np.asarray(y.reshape(count), np.int32 if num_classes else np.float64),
         np.ones(count) if weights is None else weight_unit * weights.astype(float),
     )
+    rows.roles = {role: batch[role] for role in ROLES if role in batch}
+    return rows
 
 
 @functools.cache
