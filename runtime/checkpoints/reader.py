@@ -30,6 +30,7 @@ from diamond.runtime.checkpoints import (
     reshard,
     resize,
 )
+from diamond.runtime.checkpoints.gained_parameters import make_gained
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
 from diamond.runtime.checkpoints.mismatches import (
@@ -262,7 +263,8 @@ class CheckpointReader:
         targets = leaves.to_targets(abstract)
         expected = (leaf.name for leaf in leaves.record_leaves(abstract))
         moved = muon_moments.find_moved((leaf.name for leaf in saved), expected)
-        own_names, names = names, names | set(moved)
+        gained = make_gained(manifest.read_manifest(self.path(step)), abstract)
+        own_names, names = names, {*names, *moved, *gained}
         if not find_mismatches(saved, abstract).issubset(names):
             raise make_mismatch_error(saved, abstract)
         host_targets = {}
@@ -282,7 +284,7 @@ class CheckpointReader:
             for name, target in select_targets(abstract, names - own_names).items():
                 moment = host_arrays[name].astype(target.dtype)
                 arrays[name] = put_global_array(moment, target.shape, target.sharding)
-        return arrays, host_arrays
+        return arrays | gained, host_arrays
 
     def _load(self, step: int, targets: Arrays) -> Arrays:
         message = f"the checkpoint of step {step} could not be read"

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from diamond.dsl.vocabulary.losses import CrossEntropy
+from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import Logistic, learns_by_sums
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.inference.new_examples import NewExamples, Outputs
@@ -30,6 +31,8 @@ class SumsPredictor:
             self._columns = read_columns(run.read_preprocessing())
             self.model = make_sums(run.scheme, self._columns)
         start, saved = self.model.init(run.scheme.train.seed), run.tensors
+        if not isinstance(run.scheme.model, PluginSums):  # Format 2 stores fewer.
+            saved = {**start, **saved}
         shapes = {name: x.shape for name, x in saved.items() if name in start}
         if shapes != {name: np.shape(x) for name, x in start.items()}:
             raise InvalidSchemeError(

@@ -142,6 +142,6 @@ def test_a_run_on_deep_images_predicts_and_resumes(copy_release, capsys):
 
 def test_a_later_format_is_not_taken_for_damage(copy_release):
     copy_release("0.2.0")
-    write_manifest(dataclasses.replace(read_manifest(STEP), format=3), STEP)
-    with pytest.raises(SetupError, match=r"has format 3.*upgrade"):
+    write_manifest(dataclasses.replace(read_manifest(STEP), format=4), STEP)
+    with pytest.raises(SetupError, match=r"has format 4.*upgrade"):
         diamond.export("run", "w.safetensors")
