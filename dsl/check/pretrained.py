@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.hugging_face import (
     read_settings,
     shorten_context,
 )
+from diamond.dsl.vocabulary.hugging_face_keys import UnsupportedModelError
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 
@@ -55,7 +56,8 @@ def apply_pretrained_config(scheme: Scheme, source: Source, ctx: Context) -> Sch
         pretrained_model = replace(model, **settings)
     except (ValueError, TypeError) as error:
         message = f"cannot load `{path}` as a `transformer`: {error}"
-        advice = advise_import(path) if "`model_type" in message else None
+        is_foreign = isinstance(error, UnsupportedModelError)
+        advice = advise_import(path) if is_foreign else None
         ctx.report("D150", message, pretrained_span, help=advice)
         return scheme
     # Only settings that the user wrote can conflict, and only those have a span.

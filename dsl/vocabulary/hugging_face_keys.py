@@ -23,10 +23,14 @@ DEFAULT_KV_HEADS = {"mistral": 8, "qwen2": 32, "qwen3": 32}
 DEFAULT_WINDOW, DEFAULT_FULL_LAYERS = 4096, 28
 
 
+class UnsupportedModelError(ValueError):
+    """A config describes a model that the built-in transformer cannot be."""
+
+
 def unsupported_error(subject: str, allowed: Iterable[object]) -> ValueError:
     """Returns the error for a setting that has none of the `allowed` values."""
     expected = join_words(str(choice) for choice in allowed)
-    return ValueError(f"{subject} is not supported: expected {expected}")
+    return UnsupportedModelError(f"{subject} is not supported: expected {expected}")
 
 
 def parse_llama(config: Config) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.chat_template import FILES, FOR_TOOLS, PLAIN, TEMPLATE
 from diamond.runtime.data.chat_tokens import ChatEncoder, ChatTokens
 from diamond.runtime.data.dataset import CONTENTS_KEY, Fingerprint, LogFn
-from diamond.runtime.data.imported import find_folder, read_preprocessing
+from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.paths import find_file, find_files, make_cache_key
 from diamond.runtime.data.sampling import Integers, make_permutation, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
@@ -81,7 +81,7 @@ def read_model_files(
     """Returns the template and tokenizer that `config` names, or the model's."""
     paths = {name: root / base / name for name in FILES} if base else {}
     if folder := find_folder(model, root):
-        paths = {name: folder / name for name in FILES if name in MAX_FILE_BYTES}
+        paths = {name: folder.path / name for name in FILES if name in MAX_FILE_BYTES}
     if config.tokenizer:
         paths["tokenizer.json"] = find_file(root, config.tokenizer, allow_symlink=True)
     with as_data_error("the model's files cannot be read"):
@@ -103,10 +103,10 @@ def open_chats(
     """Opens conversations for a model from the folder `base`, or raises `DataError`."""
     context = config.context or min(_CHAT_CONTEXT, getattr(model, "context", 2**31))
     if folder := find_folder(model, root):
-        text: Any = read_preprocessing(folder, "chats").text
-        if config.context not in (None, context := text.length):
+        folder.check_source("chats")
+        if config.context not in (None, context := folder.length):
             advice = f"import it again with `--length {config.context}`"
-            raise DataError(f"{folder} takes {context} tokens: {advice}")
+            raise DataError(f"{folder.path} takes {context} tokens: {advice}")
     encoder = ChatEncoder(read_model_files(config, root, model, base), context)
     paths_to_train = find_files(root, config.files, skips_hidden=True)
     if isinstance(config.held_out, str):

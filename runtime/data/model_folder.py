@@ -1,5 +1,6 @@
 """Finds and identifies the files of an imported model, which may come from anybody."""
 
+import functools
 import hashlib
 import os
 from collections.abc import Iterable, Mapping
@@ -14,27 +15,28 @@ from diamond.runtime.failures import DataError, as_data_error
 Listing = Mapping[str, tuple[int, str]]  # each file's size and SHA-256
 
 
-def find_model_files(root: Path, folder: str) -> list[Path]:
-    """Returns the files that Diamond uses. Raises `DataError` if one is unsafe."""
+def list_model_files(root: Path, folder: str = ".") -> Listing:
+    """Describes the files that Diamond uses. Raises `DataError` if one is unsafe."""
     if problem := find_import_problem(root, folder):
         raise DataError(": ".join(problem))
-    names = [name for name in MAX_FILE_BYTES if os.path.lexists(root / folder / name)]
-    # No link may lead outside, since a coordinator sends these files to its sites.
-    paths = [find_file(root, str(Path(folder, name))) for name in names]
-    for path in paths:
-        if path.stat().st_size > (most := MAX_FILE_BYTES[path.name]):
-            raise DataError(f"{path} exceeds the limit of {most:,} bytes")
-    return paths
-
-
-def list_model_files(root: Path, folder: str = ".") -> Listing:
-    """Reads all of `find_model_files` to describe them."""
     listing = {}
-    for path in find_model_files(root, folder):
-        with as_data_error(f"{path} cannot be read"), path.open("rb") as file:
-            digest = hashlib.file_digest(file, "sha256").hexdigest()
-            listing[path.name] = file.tell(), digest
+    for name, most in MAX_FILE_BYTES.items():
+        if not os.path.lexists(root / folder / name):
+            continue
+        # No link may lead outside, since a coordinator sends these files to its sites.
+        path = find_file(root, str(Path(folder, name)))
+        if (status := path.stat()).st_size > most:
+            raise DataError(f"{path} exceeds the limit of {most:,} bytes")
+        # A small file can be hashed and rewritten within one tick of its clock.
+        digest = _digest_file if status.st_size > 2**26 else _digest_file.__wrapped__
+        listing[name] = status.st_size, digest(path, status.st_ino, status.st_ctime_ns)
     return listing
+
+
+@functools.lru_cache  # Each session and each policy asks again.
+def _digest_file(path: Path, *version: int) -> str:
+    with as_data_error(f"{path} cannot be read"), path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def digest_model(listing: Listing) -> str:

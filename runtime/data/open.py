@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.runtime.data.arrays import DEFAULT_LOSS, open_arrays
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
 from diamond.runtime.data.digits import open_digits
-from diamond.runtime.data.imported import find_folder, read_preprocessing
+from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.text import open_text
 from diamond.runtime.failures import DataError
 
@@ -87,11 +87,11 @@ def open_data(
             context = config.context or DEFAULT_CONTEXT
             if isinstance(model, Transformer):
                 context = model.context
-            folder = find_folder(model, root)
-            if folder and (takes := read_preprocessing(folder, "text").text):
-                own = str(folder.relative_to(root) / "tokenizer.json")
+            if folder := find_folder(model, root):
+                folder.check_source("text")
+                own = str(folder.path.relative_to(root) / "tokenizer.json")
                 config = replace(config, tokenizer=config.tokenizer or own)
-                context = config.context or takes.length
+                context = config.context or folder.length
             with explain_missing_library("text(tokenizer = ..)", "tokenizers"):
                 return open_text(config, root, seed, context, log)
         case Chats():

@@ -3,7 +3,7 @@
 from diamond.dsl.vocabulary import imported
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.data.imported import read_file
+from diamond.runtime.data.imported import read_folder
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
@@ -31,23 +31,18 @@ def complete_state(run: TrainedRun, tensors: Tensors, adapter: bool) -> set[str]
 
 def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]:
     """Returns the files that `transformers` or timm needs beside the weights."""
-    folder = run.directory / imported.KEPT_FOLDER
-    files = {
-        name: read_file(folder, name)
-        for name in imported.MAX_FILE_BYTES
-        if name != imported.GRAPH_FILE and (folder / name).exists()
-    }
+    folder = read_folder(run.directory / imported.KEPT_FOLDER)
+    files = folder.read_files(imported.LIBRARY_FILES)
     saved = run.read_preprocessing(is_required=False)
     files |= decode_files(saved.get("pretrained", {}))  # Chats may set a `template`.
-    about = imported.parse_preprocessing(files.pop(imported.PREPROCESSING_FILE, b""))
     # A site has them from the coordinator.
     configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
     config = configs.setdefault(CONFIG, {})
     config.pop("quantization_config", None)  # It may fetch kernels too.
     names = [*map(str, saved.get("classes", ()))]
-    if len(names) == about.classes and about.library == "timm":
+    if len(names) == folder.classes and folder.library == "timm":
         config |= {"label_names": names, "label_descriptions": None}
-    elif len(names) == about.classes:
+    elif len(names) == folder.classes:
         config["id2label"] = dict(enumerate(names))
         config["label2id"] = {name: index for index, name in enumerate(names)}
     config["dtype"] = next(iter(tensors.values())).dtype.name  # Integers come last.

@@ -9,14 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary.data import Text
-from diamond.dsl.vocabulary.imported import (
-    KEPT_FOLDER,
-    PREPROCESSING_FILE,
-    Imported,
-    parse_preprocessing,
-)
+from diamond.dsl.vocabulary.imported import PREPROCESSING_FILE
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.text import BYTE_VOCAB_SIZE
 from diamond.runtime.failures import (
@@ -31,8 +27,6 @@ from diamond.runtime.inference.decoders import (
     sample_tokens,
 )
 from diamond.runtime.inference.trained_run import TrainedRun, build_model, read_run
-from diamond.runtime.storage.files import read_regular
-from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES
 from diamond.runtime.weights.pretrained_files import (
     ALLOWED_FILES,
     decode_files,
@@ -127,13 +121,9 @@ def _open_model(run: TrainedRun) -> tuple[Any, Any, list[int], dict[str, bytes]]
     """Returns a run's decoder, its tokenizer, its end tokens and its base's files."""
     config, files, length = run.scheme.model, {}, 0
     try:
-        if isinstance(config, Imported):
-            folder = run.directory / KEPT_FOLDER
-            for name in (PREPROCESSING_FILE, *ALLOWED_FILES):
-                if name == PREPROCESSING_FILE or (folder / name).exists():
-                    files[name] = read_regular(folder, name, MAX_INPUTS_BYTES)
-            about = parse_preprocessing(files[PREPROCESSING_FILE])
-            length = about.text.length if about.text and about.task == "language" else 0
+        if folder := find_folder(config, run.directory, is_run=True):
+            files = folder.read_files((PREPROCESSING_FILE, *ALLOWED_FILES))
+            length = folder.length if folder.task == "language" else 0
         if not (length or isinstance(config, Transformer)):
             raise InvalidSchemeError(
                 f"`{run.scheme.name}` is not a `transformer` trained on `text`, nor an "

@@ -6,11 +6,9 @@ from dataclasses import dataclass
 
 from flax import nnx
 
-from diamond.dsl.vocabulary.imported import (
-    Preprocessing,
-)
 from diamond.dsl.vocabulary.losses import Loss, has_numeric_targets
 from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.data.imported import ModelFolder
 from diamond.runtime.data.model_folder import Listing
 from diamond.runtime.graphs.graph import GraphModel
 from diamond.runtime.graphs.module import GraphModule
@@ -23,20 +21,20 @@ class ImportedModel:
     folder: str
     listing: Listing
     files: Mapping[str, bytes]  # all but the weights
-    graph: GraphModel
-    preprocessing: Preprocessing
+    graph_model: GraphModel
+    about: ModelFolder
 
     def __call__(self, rngs: nnx.Rngs) -> GraphModule:
         """Builds the module."""
-        return GraphModule(self.graph, rngs)
+        return GraphModule(self.graph_model, rngs)
 
     def check_outputs(self, data: Dataset, loss: Loss) -> None:
         """Raises `ValueError` unless the model has the outputs that the data needs."""
-        needed, own = data.num_classes, self.preprocessing.classes
+        needed, own = data.num_classes, self.about.classes
         if has_numeric_targets(loss):
             needed = math.prod(data.example_shapes()["y"].shape[1:])
         advice = f"run `diamondc import` again with `--classes {needed}`"
-        if self.preprocessing.task == "language":  # Vocabularies are often padded.
+        if self.about.task == "language":  # Vocabularies are often padded.
             needed, advice = max(needed or 0, own), "use the model's own tokenizer"
         if needed not in (None, own):
             raise ValueError(

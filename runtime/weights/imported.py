@@ -12,20 +12,16 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.groups import find_group
 from diamond.dsl.vocabulary.hugging_face import SINGLE_FILE
-from diamond.dsl.vocabulary.imported import (
-    GRAPH_FILE,
-    PREPROCESSING_FILE,
-    get_folder,
-    parse_preprocessing,
-)
+from diamond.dsl.vocabulary.imported import GRAPH_FILE, get_folder
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.imported import read_file
+from diamond.runtime.data.imported import read_file, read_folder
 from diamond.runtime.data.model_folder import list_model_files
 from diamond.runtime.failures import DataError, InvalidSchemeError, as_data_error
 from diamond.runtime.graphs.graph import GraphModel
 from diamond.runtime.graphs.graph_file import parse_model
+from diamond.runtime.graphs.module import GraphModule
 from diamond.runtime.tasks.imported import ImportedModel
 from diamond.runtime.weights.safetensors import read_tensors
 from diamond.runtime.weights.start import start_from_weights
@@ -38,28 +34,25 @@ def start_model(
     task: Task, model: object, scheme: Scheme, root: Path, note: LogFn
 ) -> Task:
     """Like `start_from_weights`, on top of an imported model's own weights."""
-    graph = getattr(model, "graph_model", getattr(model, "graph", None))
-    specs = graph.tensors if isinstance(graph, GraphModel) else {}
+    if not isinstance(model, ImportedModel | GraphModule):
+        return start_from_weights(task, scheme, root, note)
+    specs, initial = model.graph_model.tensors, None
     # A `state_dict` also has integers, and repeats tied tensors.
     spare = {name for name, spec in specs.items() if spec.value is not None}
     spare.update(*(spec.aliases for spec in specs.values()))
-    if not isinstance(model, ImportedModel):
-        return start_from_weights(task, scheme, root, note, spare)
-    own = Train(pretrained=str(Path(model.folder, SINGLE_FILE)))
-    base = start_from_weights(task, replace(scheme, train=own), root, note)
-    task = start_from_weights(base, scheme, root, note, spare)
-    first, then = base.load_weights, task.load_weights
-    assert first is not None
-    assert then is not None
-    return (
-        task if then is first else task._replace(load_weights=lambda x: then(first(x)))
-    )
+    if isinstance(model, ImportedModel):
+        own = Path(model.folder, SINGLE_FILE)
+        initial = read_tensors(root / own)
+        if scheme.train.pretrained is None:
+            scheme = replace(scheme, train=Train(pretrained=str(own)))
+    return start_from_weights(task, scheme, root, note, spare, initial)
 
 
 def read_graph(folder: Path) -> GraphModel:
-    """Reads the graph in a run's `KEPT_FOLDER`, or raises `DataError`."""
-    with as_data_error(f"{folder / GRAPH_FILE} cannot be read", (OSError, ValueError)):
-        return _parse_graph(read_file(folder, GRAPH_FILE))
+    """Reads a folder's graph, or raises `DataError`."""
+    data = read_file(folder, GRAPH_FILE)
+    with as_data_error(f"{folder / GRAPH_FILE} cannot be read", (ValueError,)):
+        return _parse_graph(data)
 
 
 def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
@@ -72,12 +65,8 @@ def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
     if (folder := get_folder(scheme.model)) is None:
         return None
     listing, path = list_model_files(root, folder), root / folder
-    files = {x: (path / x).read_bytes() for x in listing if x != SINGLE_FILE}
-    with as_data_error(f"{path / PREPROCESSING_FILE} cannot be read", (ValueError,)):
-        preprocessing = parse_preprocessing(files[PREPROCESSING_FILE])
-    with as_data_error(f"{path / GRAPH_FILE} cannot be read", (ValueError,)):
-        if not (graph := _parse_graph(files[GRAPH_FILE])).graphs:
-            raise ValueError("it has no operators")
+    about, graph = read_folder(path), read_graph(path)
+    files = about.read_files(name for name in listing if name != SINGLE_FILE)
     weights = read_tensors(path / SINGLE_FILE)
     # Before any module is built, so that a small file cannot claim huge tensors.
     wanted = {(k, x.shape, True) for k, x in graph.tensors.items() if x.value is None}
@@ -89,14 +78,15 @@ def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
             f"the weights in `{folder}` do not match its graph in {format_names(wrong)}"
             ": run `diamondc import` again"
         )
-    model = ImportedModel(folder, listing, files, graph, preprocessing)
+    model = ImportedModel(folder, listing, files, graph, about)
     _check_groups(model, scheme.train)
     return model
 
 
 def _check_groups(model: ImportedModel, train: Train) -> None:
-    groups = {x: find_group(train, x.replace(".", "/")) for x in model.graph.tensors}
-    new = [name for name in model.preprocessing.new if name in groups]
+    names = model.graph_model.tensors
+    groups = {name: find_group(train, name.replace(".", "/")) for name in names}
+    new = [name for name in model.about.new if name in groups]
     if trained := [name for name, x in groups.items() if x.anew and name not in new]:
         raise InvalidSchemeError(
             f"`anew` for {format_names(trained)}{NOT_BUILT}, since a graph has no "

@@ -113,7 +113,7 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
 
     opened = open_imported(Scheme("a", imported.Imported(".")), to)
     assert opened is not None
-    stored, key = opened.graph, jax.random.key(0)
+    stored, key = opened.graph_model, jax.random.key(0)
     tensors = {k: x.value for k, x in stored.tensors.items()}
     tensors |= safetensors.read_tensors(to)
     run_graph.eval_shape(stored.graphs["train"], [x], tensors, key)

@@ -136,7 +136,7 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     x = np.random.default_rng(0).integers(tokenizer.vocab_size, size=(3, length))
     x[1, length // 2 + 1 :] = -1
     # On the right, padding leaves each token at the position that it has alone.
-    return {"text": {"length": length, "side": "right"}}, call, x, data
+    return {"text": {"length": length}}, call, x, data
 
 
 def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:

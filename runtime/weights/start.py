@@ -10,7 +10,7 @@ import contextlib
 import json
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -77,7 +77,12 @@ class _Slot:
 
 
 def start_from_weights(
-    task: Task, scheme: Scheme, root: Path, note: LogFn = warnings.warn, spare: Any = ()
+    task: Task,
+    scheme: Scheme,
+    root: Path,
+    note: LogFn = warnings.warn,
+    spare: Container[str] = (),
+    initial: Mapping[str, LazyTensor] | None = None,
 ) -> Task:
     """Makes a task start from `scheme.train.pretrained`, if that is set.
 
@@ -90,6 +95,7 @@ def start_from_weights(
         root: Directory that the scheme's paths are relative to.
         note: Is told which layers start anew.
         spare: Names of tensors to pass over.
+        initial: The values of what starts anew, for a model without initializers.
 
     Raises:
         DataError: If the files are unreadable.
@@ -114,7 +120,7 @@ def start_from_weights(
                 f"`{name}` has no `{CONFIG}`, which describes the architecture: copy "
                 "or download the complete directory"
             )
-        return _replace_initial_values(task, tensors, scheme.train, note)
+        return _replace_initial_values(task, tensors, scheme.train, note, initial)
     data = scheme.data
     has_bytes = isinstance(data, Text) and data.tokenizer is None
     if has_bytes and (path / TOKENIZER).exists():
@@ -155,6 +161,7 @@ def _replace_initial_values(
     tensors: Mapping[str, LazyTensor],
     train: Train,
     note: LogFn,
+    initial: Mapping[str, LazyTensor] | None = None,
     *,
     may_grow: bool = False,
 ) -> Task:
@@ -180,7 +187,8 @@ def _replace_initial_values(
     new = {name for name, x in groups.items() if x.anew or name.startswith(heads)}
     _check_tensors(slots, tensors, source, new)
     random = sorted(new & slots.keys())
-    slots = {name: slot for name, slot in slots.items() if name not in new}
+    kept = {name: x for name, x in (initial or {}).items() if name in new}
+    slots = {name: x for name, x in slots.items() if name not in new or name in kept}
     if frozen := [name for name in random if groups[name].frozen]:
         raise InvalidSchemeError(
             f"`{source}` has no weights that fit {format_names(frozen)}, and a new "
@@ -189,7 +197,7 @@ def _replace_initial_values(
         )
     if random:
         note(f"initialized anew, and not from `{source}`: {format_names(random)}")
-    stored = _stack_blocks(slots, tensors)
+    stored = _stack_blocks(slots, {**tensors, **kept})
 
     def init(key: jax.Array) -> Params:
         """Initializes the model, with placeholders for the pretrained parameters."""

@@ -40,7 +40,7 @@ def write_model(folder, kind="image", classes=2, *, channels=3, seed=0):
         x = add("clamp.default", x=Ref("input", 0), min=0, max=None)
         options = {"padding_idx": -1, "scale_grad_by_freq": False, "sparse": False}
         x = add("embedding.default", weight=body, indices=x, **options)
-        about["text"] = {"length": LENGTH, "side": "right"}
+        about["text"] = {"length": LENGTH}
         ids = {word: i for i, word in enumerate(WORDS)}
         tokenizer = Tokenizer(models.WordLevel(ids, WORDS[0]))
         tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()

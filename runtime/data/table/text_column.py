@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.imported import read_file, read_preprocessing
+from diamond.runtime.data.imported import ModelFolder
 from diamond.runtime.data.table.columns import read_strings
 from diamond.runtime.data.table.source import RowBlock, count_rows, load_or_compute
 from diamond.runtime.failures import DataError, as_data_error
@@ -35,7 +35,6 @@ class TextColumn(NamedTuple):
     tokenizer: Any  # It neither cuts nor pads.
     length: int  # tokens in an example
     room: int  # those of them that are not special
-    padded_side: str
     cut_side: str
     row_bytes: int = 0  # the mean memory of a row, once `survey` has found it
 
@@ -51,8 +50,7 @@ class TextColumn(NamedTuple):
         for row, encoding in zip(tokens, self._encode(texts), strict=True):
             encoding.truncate(self.room, direction=self.cut_side)
             ids = self.tokenizer.post_process(encoding).ids
-            start = self.length - len(ids) if self.padded_side == "left" else 0
-            row[start : start + len(ids)] = ids
+            row[: len(ids)] = ids
         return tokens
 
     def _encode(self, texts: NDArray[Any]) -> Iterator[Any]:
@@ -100,29 +98,31 @@ class TextColumn(NamedTuple):
         return self._replace(row_bytes=OBJECT_BYTES + num_bytes // num_rows)
 
 
-def open_text_column(config: Table, folder: Path | None) -> TextColumn | None:
+def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | None:
     """Loads the tokenizer of the imported model in `folder`, if there is a `text`."""
-    takes = read_preprocessing(folder, "table").text if folder else None
-    if not (folder and takes and config.text):
+    if not (folder and config.text):
         return None
+    folder.check_source("table")
+    files = folder.read_files(["tokenizer.json", "tokenizer_config.json"])
     advice = "install it with `pip install 'diamondc[data]'`"
     with as_data_error("`text` needs tokenizers", (ImportError,), hint=advice):
         from tokenizers import Tokenizer, models
-    with as_data_error(f"{folder} has no valid tokenizer", (Exception,)):
-        tokenizer = Tokenizer.from_buffer(data := read_file(folder, "tokenizer.json"))
+    with as_data_error(f"{folder.path} has no valid tokenizer", (Exception,)):
+        tokenizer = Tokenizer.from_buffer(data := files["tokenizer.json"])
         if isinstance(tokenizer.model, models.Unigram):
             # Python parses the scores for transformers, and their last bit breaks ties.
             model = parse_json(data)["model"]
             options = model.get("unk_id"), model.get("byte_fallback", False)
             tokenizer.model = models.Unigram([*map(tuple, model["vocab"])], *options)
-        path = folder / "tokenizer_config.json"
-        settings = parse_json(read_file(folder, path.name)) if path.exists() else {}
+        settings = parse_json(files.get("tokenizer_config.json", b"{}"))
         side = "left" if settings.get("truncation_side") == "left" else "right"
         tokenizer.encode_special_tokens = bool(settings.get("split_special_tokens"))
     tokenizer.no_truncation()
     tokenizer.no_padding()
     if hasattr(tokenizer.model, "dropout"):  # A batch must depend on the step alone.
         tokenizer.model.dropout = None
-    if (room := takes.length - tokenizer.num_special_tokens_to_add(False)) < 1:
-        raise DataError(f"{folder} has no room for text: import with more `--length`")
-    return TextColumn(config.text, tokenizer, takes.length, room, takes.side, side)
+    if (room := folder.length - tokenizer.num_special_tokens_to_add(False)) < 1:
+        raise DataError(
+            f"{folder.path} has no room for text: import with more `--length`"
+        )
+    return TextColumn(config.text, tokenizer, folder.length, room, side)

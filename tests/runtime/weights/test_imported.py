@@ -14,10 +14,12 @@ from diamond.dsl.check.imported import check_imported_files
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.data.limits import make_limits
+from diamond.runtime.data.model_folder import list_model_files
 from diamond.runtime.failures import DataError, Failure
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.session import open_session
+from diamond.runtime.weights import start
 from diamond.runtime.weights.safetensors import write_tensors
 from tests.helpers.imported import write_model
 
@@ -132,3 +134,34 @@ def test_a_run_replaces_only_the_model_files_that_it_kept(tmp_path):
     write_model(tmp_path / "imported")
     with pytest.raises(Failure, match="move it out of the run"):
         run.write_inputs({}, {})
+
+
+def test_large_weights_are_hashed_again_only_once_they_change(
+    tmp_path, weights, monkeypatch
+):
+    def file_digest(file, name, real=hashlib.file_digest):
+        hashed.append(file.name)
+        return real(file, name)
+
+    path, hashed = tmp_path / "base/model.safetensors", []
+    monkeypatch.setattr(hashlib, "file_digest", file_digest)
+    os.truncate(path, 2**26 + 1)
+    first = list_model_files(tmp_path, "base")
+    assert list_model_files(tmp_path, "base") == first
+    assert hashed.count(str(path)) == 1
+    other = tmp_path / "other"
+    other.touch()
+    os.truncate(other, 2**26 + 1)
+    shutil.copystat(path, other)
+    other.replace(path)
+    assert list_model_files(tmp_path, "base") != first
+
+
+@pytest.mark.slow
+def test_pretrained_loads_each_tensor_once(tmp_path, weights, monkeypatch):
+    loaded = []
+    monkeypatch.setattr(start, "release_pages", loaded.append)
+    write_model(tmp_path / "other", classes=10, channels=1, seed=1)
+    program = diamond.compile(make_scheme('pretrained = "other"'), root=tmp_path)
+    program.init(jax.random.key(0))
+    assert len(loaded) == len(weights)

@@ -45,17 +45,17 @@ TEXTS = [
 LABELS = ["no", "yes"] * 8
 
 
-def write_model(folder, side="right", **settings):
+def write_model(folder, **settings):
     """Writes a tokenizer of bytes, and returns a function that applies it plainly."""
     alphabet = ["<s>", "</s>", *sorted(pre_tokenizers.ByteLevel.alphabet())]
     tokenizer = Tokenizer(models.BPE({x: i for i, x in enumerate(alphabet)}, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.post_processor = processors.BertProcessing(("</s>", 1), ("<s>", 0))
-    tokenizer.enable_padding(length=LENGTH, pad_id=999, direction=side)
+    tokenizer.enable_padding(length=LENGTH, pad_id=999)
     imported.write_model(folder, "text")
     tokenizer.save(str(folder / "tokenizer.json"))
     described = {"format": 1, "library": "transformers", "task": "classification"}
-    described |= {"classes": 2, "new": [], "text": {"length": LENGTH, "side": side}}
+    described |= {"classes": 2, "new": [], "text": {"length": LENGTH}}
     (folder / "preprocessing.json").write_text(json.dumps(described))
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
     tokenizer.enable_truncation(
@@ -113,8 +113,8 @@ def test_texts_are_tokenized_as_written(tmp_path, encode, ending):
 
 
 @pytest.mark.usefixtures("encode")
-def test_a_model_may_pad_and_cut_on_the_left(tmp_path):
-    encode = write_model(tmp_path / "model", "left", truncation_side="left")
+def test_a_model_may_cut_on_the_left(tmp_path):
+    encode = write_model(tmp_path / "model", truncation_side="left")
     assert open_data(TERM, tmp_path, model=MODEL).arrays["x"][:].tolist() == encode(
         TEXTS
     )
@@ -123,7 +123,7 @@ def test_a_model_may_pad_and_cut_on_the_left(tmp_path):
 def test_a_head_with_few_tokens_does_not_hide_the_rest():
     tokenizer = Tokenizer(models.WordLevel({"a": 0, "b": 1}, "a"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    column = text_column.TextColumn("note", tokenizer, 3, 3, "right", "right")
+    column = text_column.TextColumn("note", tokenizer, 3, 3, "right")
     texts = np.array([b"a" + b" " * 500 + b"b"], object)
     assert column.tokenize(texts).tolist() == [[0, 1, -1]]
 
