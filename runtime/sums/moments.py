@@ -110,9 +110,9 @@ def name_columns(names: Iterable[str]) -> str:
 
 
 def make_table(names: Sequence[str], values: dict[str, Array]) -> list[dict[str, Any]]:
-    """Returns a record for each name, with its entry of each array. NaN is None."""
+    """Returns a record for each name, with its entry of each array if finite."""
     return [
         {"column": name}
-        | {key: None if np.isnan(x[i]) else float(x[i]) for key, x in values.items()}
+        | {k: float(x[i]) if np.isfinite(x[i]) else None for k, x in values.items()}
         for i, name in enumerate(names)
     ]
