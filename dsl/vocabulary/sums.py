@@ -24,11 +24,28 @@ def _l2_arg() -> Any:
     )
 
 
+def _intercept_arg() -> Any:
+    """Declares whether a regression has a constant term."""
+    return arg("whether the model has an intercept", default=True)
+
+
+def _errors_arg() -> Any:
+    """Declares the kind of a regression's standard errors."""
+    return arg(
+        "standard errors that trust the model, allow any variance, or allow any "
+        "correlation within each `group` of the table",
+        default="classical",
+        choices=("classical", "robust", "clustered"),
+    )
+
+
 @record
 class Linear(Term):
     """Least squares, or ridge regression with scikit-learn's `alpha = l2`."""
 
     l2: float = _l2_arg()
+    intercept: bool = _intercept_arg()
+    errors: str = _errors_arg()
 
 
 @record
@@ -36,6 +53,29 @@ class Logistic(Term):
     """Logistic regression of two or more classes, with scikit-learn's `C = 1 / l2`."""
 
     l2: float = _l2_arg()
+    intercept: bool = _intercept_arg()
+    errors: str = _errors_arg()
+    baseline: str | float | bool | None = arg(
+        "the class with which the others are compared",
+        default=None,
+        allows_bare_name=True,
+    )
+    firth: bool = arg(
+        "Firth's correction, which is finite also for separated classes", default=False
+    )
+    auroc: bool = arg(
+        "take a further pass for the area under the ROC curve of the fitted rows",
+        default=False,
+    )
+
+
+@record
+class Poisson(Term):
+    """Poisson regression of counts, or of rates if the table has an `exposure`."""
+
+    l2: float = _l2_arg()
+    intercept: bool = _intercept_arg()
+    errors: str = _errors_arg()
 
 
 @record
@@ -64,7 +104,7 @@ class Factors(Term):
     )
 
 
-SumsModel = Linear | Logistic | KMeans | Components | Factors | PluginSums
+SumsModel = Linear | Logistic | Poisson | KMeans | Components | Factors | PluginSums
 
 
 def learns_by_sums(model: object) -> bool:
