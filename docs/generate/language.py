@@ -42,6 +42,8 @@ PLACES = {
     ),
     "partition": ("Partitions", "`partition` of `data`."),
     "augmentation": ("Augmentations", "A list, as `augment` of `images`."),
+    "condition": ("Conditions", "A list, as `where` of `table`."),
+    "order": ("Orders", "A list, as `levels` of `table`."),
     "loss": ("Losses", "`loss` of `train`."),
     "metric": ("Metrics", "A list, as `metrics` of `train`."),
     "keep": ("Checkpoints to keep", "`keep` of `train`."),

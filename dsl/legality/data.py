@@ -13,6 +13,7 @@ from diamond.dsl.legality.finding import Finding, warn_no_effect
 from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.dsl.vocabulary.data import Arrays, Data, Table, Text, get_path_arguments
 from diamond.dsl.vocabulary.imported import Imported
+from diamond.dsl.vocabulary.regime import has_clusters
 from diamond.dsl.vocabulary.scheme import Scheme
 
 
@@ -30,7 +31,8 @@ def check_held_out(scheme: Scheme) -> Iterator[Finding]:
     splits_rows = isinstance(table.held_out, float | int) and table.held_out > 0
     subject = "files are" if isinstance(table.held_out, str) else "nothing is"
     for argument, column in (("group", table.group), ("time", table.time)):
-        if column and not splits_rows:
+        is_cluster = argument == "group" and has_clusters(scheme.model)
+        if column and not splits_rows and not is_cluster:
             yield warn_no_effect(
                 f"`{argument}` has no effect: {subject} held out",
                 ("data", argument),

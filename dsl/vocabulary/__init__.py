@@ -2,6 +2,7 @@
 
 from diamond.dsl.vocabulary.arguments import Term as Term
 from diamond.dsl.vocabulary.centralization import *
+from diamond.dsl.vocabulary.cohort import *
 from diamond.dsl.vocabulary.compression import *
 from diamond.dsl.vocabulary.consistency import *
 from diamond.dsl.vocabulary.data import *

@@ -21,6 +21,8 @@ from diamond.dsl.vocabulary.constraints import (
 LIST_EXAMPLES = {
     "metric": "`[f1, auroc]`",
     "augmentation": "`[flip, crop(pad = 4)]`",
+    "condition": "`[within(column = age, minimum = 18)]`",
+    "order": "`[order(column = arm, values = [placebo, drug])]`",
     "group": '`[group(paths = ["head/*"], rate = 10)]`',
     "compression": "`[int8, int4]`",
 }

@@ -13,6 +13,7 @@ from typing import Any
 from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.cohort import Among, Order, Within
 from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.plugins import PluginData, _partition_arg
 
@@ -154,9 +155,9 @@ class Table(Term):
         choices=("none", "standard"),
     )
     missing: str = arg(
-        "reject missing numbers, or impute the column's mean",
+        "reject missing values, impute the column's mean, or leave out their rows",
         default="refuse",
-        choices=("refuse", "mean"),
+        choices=("refuse", "mean", "drop"),
     )
     held_out: float | str = _held_out_arg(0.1, alternative="a file pattern")
     group: str | None = _column_arg("group IDs; each group is held out as a unit")
@@ -188,6 +189,20 @@ class Table(Term):
         "further texts that stand for a missing value", default=()
     )
     text: str | None = _column_arg("texts, the only input of an imported text model")
+    event: str | None = _column_arg("whether the time in `target` ended in the event")
+    event_class: str | float | bool | None = arg(
+        "the value of `event`, or else of `target`, that is the event",
+        default=None,
+        allows_bare_name=True,
+    )
+    offset: str | None = _column_arg("numbers that are added to a regression's score")
+    exposure: str | None = _column_arg("times at risk, whose logarithm is an offset")
+    where: tuple[Within | Among, ...] = arg(
+        "conditions that a row must all meet", default=(), family="condition"
+    )
+    levels: tuple[Order, ...] = arg(
+        "the order of categories and classes", default=(), family="order"
+    )
 
 
 @record

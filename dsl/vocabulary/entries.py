@@ -56,9 +56,15 @@ BY_SUMS = Regime(
 
 @record
 class ModelEntry(TermEntry):
-    """Registers a built-in model and the way in which it learns."""
+    """Registers a built-in model and the way in which it learns.
+
+    Attributes:
+        regime: What its way of learning needs.
+        amount: What its target is, if that cannot be negative.
+    """
 
     regime: Regime = Regime()
+    amount: Literal["time", "count"] | None = None
 
 
 @record

@@ -1,6 +1,6 @@
 """Looks up what a model's way of learning needs, as its row states it."""
 
-from diamond.dsl.vocabulary.entries import BY_SUMS, Regime
+from diamond.dsl.vocabulary.entries import BY_SUMS, ModelEntry, Regime
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.tables import MODELS
 
@@ -13,7 +13,17 @@ def find_regime(model: object) -> Regime:
         >>> find_regime(KMeans()).precision, find_regime(Mlp()).precision
         ('fp64', None)
     """
+    return find_model_entry(model).regime
+
+
+def find_model_entry(model: object) -> ModelEntry:
+    """Returns the row of a built-in model, or one with defaults for any other."""
     # A term outlives its row in `FAMILIES` if a later plugin takes its name.
-    if isinstance(model, PluginSums):
-        return BY_SUMS
-    return next((row.regime for row in MODELS if isinstance(model, row.term)), Regime())
+    regime = BY_SUMS if isinstance(model, PluginSums) else Regime()
+    rows = (row for row in MODELS if isinstance(model, row.term))
+    return next(rows, None) or ModelEntry("", type(model), regime=regime)
+
+
+def has_clusters(model: object) -> bool:
+    """Returns whether a model's standard errors need the `group` of each row."""
+    return getattr(model, "errors", None) == "clustered"

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from diamond.dsl.vocabulary import (
     centralization,
+    cohort,
     consistency,
     data,
     evaluation,
@@ -246,6 +247,8 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
     "data": DATA,
     "partition": PARTITIONS,
     "augmentation": (TermEntry("flip", data.Flip), TermEntry("crop", data.Crop)),
+    "condition": (TermEntry("within", cohort.Within), TermEntry("among", cohort.Among)),
+    "order": (TermEntry("order", cohort.Order),),
     "loss": LOSSES,
     "metric": METRICS,
     "keep": (TermEntry("best", evaluation.Best),),

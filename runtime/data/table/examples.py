@@ -33,6 +33,7 @@ from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.inputs import InputEncoder
 from diamond.runtime.data.table.pieces import iter_pieces
 from diamond.runtime.data.table.reading import Reading
+from diamond.runtime.data.table.roles import RoleReader
 from diamond.runtime.data.table.source import RowBlock, hash_file_ends
 from diamond.runtime.data.table.stats import (
     HeldOutSplit,
@@ -138,10 +139,12 @@ class ExampleReader:
         loss: Loss,
         root: Path,
         reading: Reading,
+        roles: RoleReader,
     ) -> None:
         self.blocks = blocks
         self.encoder = encoder
         self.split = split
+        self._roles = roles
         layout, stats = encoder.layout, encoder.stats
         self.dtype, self.is_exact = blocks[0].file.dtype, blocks[0].file.is_exact
         # The exact blocks that have been read, each with its held-out rows as bits.
@@ -194,7 +197,7 @@ class ExampleReader:
         }
         if self.encoder.config.weight:
             batch[EXAMPLE_WEIGHT] = np.empty(0, self.dtype)
-        return batch
+        return batch | self._roles.make_empty_batch()
 
     def count_classes(self, target_counts: Iterable[tuple[Any, int]]) -> dict[int, int]:
         """Converts `(target value, count)` pairs to a count per class index.
@@ -240,7 +243,7 @@ class ExampleReader:
             is_held_out = np.unpackbits(bits, count=block.num_rows).view(bool)
         else:
             is_held_out = make_held_out_mask(block_index, block, config, self.split)
-        columns = [*layout.names, *filter(None, [config.weight])]
+        columns = [*layout.names, *self._roles.names, *filter(None, [config.weight])]
         checksums = self._checksums[block.file.path]
         check = functools.partial(checksums.check, self._index_in_file[block_index])
         bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
@@ -256,6 +259,7 @@ class ExampleReader:
             is_finite = is_checked and config.missing == "refuse"
             inputs = self.encoder.encode(piece, numbers, is_finite=is_finite)
             batch: Batch = {"x": inputs, "y": targets}
+            batch |= self._roles.read(piece, block_index, rows)
             if config.weight:
                 weights = read_weights(piece, config.weight)
                 # Normalize to mean 1, so that the loss remains a plain mean.
@@ -275,7 +279,7 @@ class ExampleReader:
             row = pc.index(column.is_null(), True).as_py()
             raise DataError(
                 f"{block.locate(row)}: target `{name}` has missing values: fill them "
-                "in, or delete these rows"
+                "in, or set `missing = drop`"
             )
         with block.wrap_errors(name):
             if self.encoder.layout.has_text_target:
@@ -285,6 +289,7 @@ class ExampleReader:
         if not np.isfinite(numbers).all():
             row = int(np.argmin(np.isfinite(numbers)))
             raise DataError(f"{block.locate(row)}: target `{name}` is not finite")
+        self._roles.check_targets(block, name, numbers)
         if values and values != tuple(range(len(values))):
             classes = np.searchsorted(np.array(values, self.dtype), numbers)
             # Ignored targets keep their value, so that the loss recognizes them.

@@ -51,6 +51,7 @@ from diamond.runtime.data.table.layout import (
 )
 from diamond.runtime.data.table.open import MAX_IN_MEMORY_BYTES, ScannedTable
 from diamond.runtime.data.table.reading import Reading, open_table
+from diamond.runtime.data.table.roles import RoleReader
 from diamond.runtime.data.table.source import (
     RowBlock,
     TableFile,
@@ -213,9 +214,9 @@ def join_tables(
         layout = choose_columns([block], party_config, loss)
         _check_size(len(order), layout.numeric_width)
         split, stats = scan_rows([block], party_config, layout)
-        reading = files[party].reading
+        reading, roles = files[party].reading, RoleReader(party_config)
         table = ScannedTable(
-            party_config, root, loss, [block], layout, split, stats, reading
+            party_config, root, loss, [block], layout, split, stats, reading, roles
         )
         # All parties would log the same class names.
         data = table.open_in_memory(seed, log if party == parties.local[0] else no_log)

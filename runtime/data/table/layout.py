@@ -107,7 +107,8 @@ def is_unnamed(name: str) -> bool:
 def list_roles(config: Table) -> dict[str, str]:
     """Returns the columns in use that a `ColumnLayout` lacks, by their setting."""
     roles = {"weight": config.weight, "group": config.group, "time": config.time}
-    roles["text"] = config.text
+    roles |= {"text": config.text, "event": config.event}
+    roles |= {"offset": config.offset, "exposure": config.exposure}
     if isinstance(config.partition, ByColumn):
         roles["partition"] = config.partition.name
     return {role: name for role, name in roles.items() if name is not None}

@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
 from diamond.dsl.vocabulary.models import Clicks, Model
-from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.regime import find_model_entry, find_regime, has_clusters
 from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
@@ -46,6 +46,7 @@ from diamond.runtime.data.table.layout import (
 )
 from diamond.runtime.data.table.pieces import make_exact
 from diamond.runtime.data.table.reading import Reading, open_table
+from diamond.runtime.data.table.roles import RoleReader, number_clusters
 from diamond.runtime.data.table.source import (
     RowBlock,
     count_rows,
@@ -83,6 +84,7 @@ class ScannedTable(NamedTuple):
         split: Selection of the held-out rows.
         stats: Column statistics of this table alone.
         reading: How the files are read.
+        roles: Reader of events, offsets and clusters.
         is_large: Whether the table is streamed.
         limit: The most values of a category, which tells how the model takes them:
             one-hot, as indices (`MAX_CODES`), or `HASHED`.
@@ -97,6 +99,7 @@ class ScannedTable(NamedTuple):
     split: HeldOutSplit
     stats: TableStats
     reading: Reading
+    roles: RoleReader
     is_large: bool = False
     limit: int = MAX_CATEGORIES
     text: TextColumn | None = None
@@ -153,7 +156,13 @@ class ScannedTable(NamedTuple):
         has_codes = self.limit == MAX_CODES
         encoder = InputEncoder(self.config, self.layout, stats, has_codes, self.text)
         reader = ExampleReader(
-            self.blocks, encoder, self.split, self.loss, self.root, self.reading
+            self.blocks,
+            encoder,
+            self.split,
+            self.loss,
+            self.root,
+            self.reading,
+            self.roles,
         )
         # The result of learning by sums names its classes, and shows no indices.
         if reader.class_encoding.values and not reader.is_exact:
@@ -289,7 +298,14 @@ def scan_table(
     # A category takes one number in memory, and these have a limit of their own.
     category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
     build = functools.partial(ScannedTable, config, root, loss, blocks, layout)
-    build = functools.partial(build, reading=reading, limit=limit, text=text)
+    roles = RoleReader(
+        config, (), "time" if config.event else find_model_entry(model).amount
+    )
+    if config.group and has_clusters(model):
+        roles = roles._replace(clusters=number_clusters(blocks, config.group))
+    build = functools.partial(
+        build, reading=reading, roles=roles, limit=limit, text=text
+    )
     if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
         table = build(*scan_rows(blocks, config, layout, limit))
         if is_format_1 and not any(block.file.is_converted for block in blocks):

@@ -46,7 +46,8 @@ ADVICE = {
     "input": "add the column to `categories` or leave it out of `inputs`" + TEXT_ADVICE,
     "target": "use `cross_entropy` for classes (by sums, `logistic`)",
     "time": "write times as in `2024-03-31 14:30`",
-    "weight": "choose another `weight`",
+    **{role: f"choose another `{role}`" for role in ("weight", "offset", "exposure")},
+    "event": "name the value that is the event in `event_class`",
     "new": "write it as in training",
 }
 
@@ -116,7 +117,8 @@ def open_table(
     # Later roles take precedence. A name can be made from a number, but not vice versa.
     uses = {name: "name" for name in (*names, *roles.values()) if name in columns}
     uses |= {name: "input" for name in inputs if name not in names}
-    for role in ("text", "weight", "time", "target"):
+    coded = () if isinstance(config.event_class, str) else ("event",)
+    for role in ("text", *coded, "offset", "exposure", "weight", "time", "target"):
         if role in roles:
             uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
     require_columns(blocks, uses)

@@ -1,0 +1,41 @@
+"""Finds the values that a scheme states among the names in a column."""
+
+import re
+import unicodedata
+from collections.abc import Iterable
+
+Value = str | float | bool
+# `1,000` may be one or a thousand, so it stays a name.
+NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+|\d+,(?!\d{3}$)\d+)(e[+-]?\d+)?")
+MIDNIGHT = re.compile(r" 00:00:00(\.0+)?$")
+
+
+def parse_number(name: str) -> float | None:
+    """Returns the number that a name spells, if any.
+
+    Example:
+        >>> [parse_number(name) for name in ("02", "2,5", "TRUE", "nan")]
+        [2.0, 2.5, 1.0, None]
+    """
+    text = name.lower()
+    if NUMBER.fullmatch(text):
+        return float(text.replace(",", "."))
+    return {"false": 0.0, "true": 1.0}.get(text)
+
+
+def format_value(value: Value) -> str:
+    """Writes a value as a table would: `2`, and not `2.0`."""
+    return value if isinstance(value, str) else str(value).lower().removesuffix(".0")
+
+
+def select_names(value: Value, names: Iterable[str]) -> list[str]:
+    """Returns the names that mean a value. A number has several spellings.
+
+    Example:
+        >>> select_names(2, ["02", "2.0", "3"]), select_names("02", ["02", "2.0"])
+        (['02', '2.0'], ['02'])
+    """
+    if not isinstance(value, str):
+        return [name for name in names if parse_number(name) == value]
+    text = unicodedata.normalize("NFC", value)
+    return [name for name in names if text in (name, MIDNIGHT.sub("", name))]
