@@ -13,8 +13,13 @@ from diamond.runtime.graphs.operators.table import SUPPLIED, find_row, list_argu
 # All floats of a graph have the run's precision, and its widest integers are JAX's.
 DTYPES = ("float", "int", "int32", "int16", "int8", "uint8", "bool", "complex")
 KINDS = ("parameter", "frozen", "buffer", "constant")
-# A `matrix` is `[outputs, inputs, ...]`, and a `transposed` one `[inputs, outputs]`.
-ROLES = ("", "matrix", "transposed", "table")
+# The names of a weight's dims. Further dims are like the second.
+ROLES = {
+    "": ("outputs", "inputs"),  # only for a bare matrix, such as an LSTM's
+    "matrix": ("outputs", "inputs"),
+    "transposed": ("inputs", "outputs"),
+    "table": ("entries", "outputs"),
+}
 
 
 @dataclass(frozen=True, slots=True)

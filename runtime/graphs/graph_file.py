@@ -50,11 +50,8 @@ def _encode(value: Any) -> Any:
         case Ref():
             return {value.kind: value.key}
         case np.ndarray():
-            return [
-                value.dtype.str,
-                value.shape,
-                base64.b64encode(value.tobytes()).decode(),
-            ]
+            text = base64.b64encode(value.tobytes()).decode()
+            return [value.dtype.str, value.shape, text]
         case float() if not math.isfinite(value):
             return {"float": str(value)}
         case dict():
@@ -75,8 +72,12 @@ def parse_model(data: bytes) -> GraphModel:
         top = check_type(dict, parse_json(data))
         version = check_count(top["format"])
         _require(version == FORMAT, f"it has format {version}: upgrade diamondc")
-        entries = _limit(list(top["tensors"].items()), MAX_TENSORS, "tensors")
+        entries = top["tensors"].items()
         tensors = {_read_name(name): _read_tensor(**x) for name, x in entries}
+        # An export would write an alias over the tensor of that name.
+        names = [*tensors, *(name for x in tensors.values() for name in x.aliases)]
+        _limit(names, MAX_TENSORS, "tensors")
+        _require(len(set(names)) == len(names), "two tensors have the same name")
         _require(set(top["graphs"]) in ({"train", "eval"}, set()), "it lacks a mode")
         graphs = {mode: _read_graph(tensors, **x) for mode, x in top["graphs"].items()}
         return GraphModel(_read_name(top["name"]), tensors, graphs)
@@ -89,7 +90,8 @@ def _read_tensor(shape: Any, kind: Any, role: Any, aliases: Any, value: Any) -> 
     _require(kind in KINDS and role in ROLES, "a tensor is of an unknown kind")
     is_sound = kind != "constant"
     if array is not None:
-        is_sound = kind in ("buffer", "constant") and array.shape == shape
+        is_sound = array.shape == shape and array.dtype.kind != "f"
+        is_sound &= kind == "constant" or (kind == "buffer" and not shape)
     _require(is_sound and (len(shape) > 1 or not role), "a tensor contradicts its kind")
     names = tuple(map(_read_name, _limit(aliases, MAX_LIST, "aliases")))
     return TensorSpec(shape, kind, role, names, array)
@@ -100,9 +102,8 @@ def _read_graph(
 ) -> Graph:
     known = {Ref("tensor", name) for name in tensors}
     for kind, values in (("input", inputs), ("constant", constants)):
-        known |= {
-            Ref(kind, i) for i in range(len(_limit(values, MAX_NODES, kind + "s")))
-        }
+        _limit(values, MAX_NODES, kind + "s")
+        known |= {Ref(kind, index) for index in range(len(values))}
     read = []
     for index, (op, args, dim) in enumerate(_limit(nodes, MAX_NODES, "nodes")):
         values = {_read_name(key): _read_argument(x) for key, x in args.items()}

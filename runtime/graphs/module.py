@@ -7,8 +7,9 @@ from typing import Any
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.runtime.graphs.graph import Graph, GraphModel, TensorSpec
+from diamond.runtime.graphs.graph import ROLES, Graph, GraphModel, TensorSpec
 from diamond.runtime.graphs.interpreter import LowRank, run_graph
+from diamond.runtime.models.adapters import WeightAdapter
 from diamond.runtime.models.sharded_layers import PoolsVariables
 
 
@@ -63,8 +64,8 @@ class GraphModule(PoolsVariables):
             layer: Any = functools.reduce(getattr, path, self)
             variables[name] = getattr(layer, last)
             value = variables[name].get_value()
-            if spec.role and hasattr(layer, "adapter"):
-                adapter = layer.adapter
+            adapter = getattr(layer, "adapter", None)
+            if spec.role and isinstance(adapter, WeightAdapter):
                 value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
             tensors[name] = value
         # An evaluation changes nothing, so that it works inside any transformation.
@@ -84,4 +85,7 @@ def _attach(layer: nnx.Module, part: str, value: Any, name: str) -> None:
 def _make_variable(spec: TensorSpec, value: Any) -> nnx.Variable[Any]:
     if spec.kind == "buffer":
         return nnx.BatchStat(value)
-    return nnx.Param(value, torch_role=spec.role, torch_frozen=spec.kind == "frozen")
+    dims: tuple[str, ...] = ROLES[spec.role] if spec.role or value.ndim == 2 else ()
+    dims += dims[-1:] * (value.ndim - 2)
+    is_frozen = spec.kind == "frozen"
+    return nnx.Param(value, dims=dims, torch_role=spec.role, torch_frozen=is_frozen)

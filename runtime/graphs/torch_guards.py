@@ -2,32 +2,64 @@
 
 import contextlib
 import random
+import re
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
 
 import numpy as np
 import torch
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from diamond.runtime.console.user_warnings import warn_user
 
+_DETECT_CAUSAL = "torch.nn.modules.transformer._detect_is_causal_mask"
+_WRITES = re.compile(r"(?!requires_grad)[a-z]\w*_|__setitem__")
+
+
+def list_tensors(module: Any) -> dict[str, Any]:
+    """Returns the parameters and the persistent buffers, under each of their names."""
+    saved = module.state_dict().keys()
+    buffers = {name: x for name, x in _list_buffers(module).items() if name in saved}
+    return dict(module.named_parameters(remove_duplicate=False)) | buffers
+
 
 @contextlib.contextmanager
-def guard_forward(module: Any) -> Iterator[None]:
-    """Watches the user's code while it is traced."""
+def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
+    """Watches the user's code while the `originals` of `list_tensors` are traced."""
     for name, part in (*module.named_modules(), *module.named_parameters()):
         if part._backward_hooks or getattr(part, "_backward_pre_hooks", None):
             raise ValueError(f"`{name}` has a backward hook, which no graph can hold")
-    before = _read_generators()
+    before, buffers = _read_generators(), _list_buffers(module)
+    traced = dict(module.named_parameters(remove_duplicate=False)) | buffers
     refuse: Any = classmethod(_refuse_function)
-    with _Gradients(), mock.patch.object(torch.autograd.Function, "apply", refuse):
+    with (
+        _Gradients({id(x): traced[name] for name, x in originals.items()}),
+        mock.patch.object(torch.autograd.Function, "apply", refuse),
+        # `nn.Transformer` reads the values of a mask, but only to choose a kernel.
+        mock.patch(_DETECT_CAUSAL, lambda mask, is_causal, size: bool(is_causal)),
+    ):
         yield
+    # Only a write in place reaches the graph, and not `self.mean = ...`.
+    assigned = {
+        k: x.clone()
+        for k, x in _list_buffers(module).items()
+        if x is not buffers.get(k)
+    }
+    for name, value in assigned.items():
+        if name in originals:
+            buffers[name].copy_(value.detach())
+        else:
+            warn_user(f"each call forgets `{name}`: make it a persistent buffer")
     if _read_generators() != before:
         warn_user(
             "the PyTorch code draws from `random` or `numpy.random`, and every step "
             "will repeat those numbers: use `torch.rand`"
         )
+
+
+def _list_buffers(module: Any) -> dict[str, Any]:
+    return dict(module.named_buffers(remove_duplicate=False))
 
 
 def _read_generators() -> Any:
@@ -45,12 +77,22 @@ def _refuse_function(cls: type, *args: Any, **kwargs: Any) -> None:
 class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
     """Spells `no_grad` and `.data` as `detach`, the one form that reaches the graph."""
 
-    _last_draw: Any = None
+    def __init__(self, traced: dict[int, Any]) -> None:
+        self._traced = traced
+        self._last_draw: Any = None
+        self._learned: set[Any] = set()  # the storages of tensors with gradients
 
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         name, kwargs = getattr(function, "__name__", ""), kwargs or {}
+        # A list or a closure still holds an original, which would become a constant.
+        if any(id(x) in self._traced for x in tree_leaves((args, kwargs))):
+            args, kwargs = tree_map(
+                lambda x: self._traced.get(id(x), x), (args, kwargs)
+            )
+        if args and isinstance(args[0], torch.Tensor):
+            self._check_write(name, args[0], kwargs.get("inplace", False))
         if getattr(getattr(function, "__self__", None), "__name__", "") == "data":
             if name == "__get__":
                 return args[0].detach()
@@ -71,6 +113,18 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         if name == "rand" and result.ndim == 0:
             self._last_draw = result
         return result
+
+    def _check_write(self, name: str, x: Any, is_in_place: bool) -> None:
+        """Refuses a write that PyTorch's gradient passes over, unlike a graph's."""
+        if x.requires_grad:
+            self._learned.add(x.untyped_storage())
+        is_hidden = not (x.requires_grad and torch.is_grad_enabled())
+        is_write = is_in_place or _WRITES.fullmatch(name)
+        if is_write and is_hidden and x.untyped_storage() in self._learned:
+            raise ValueError(
+                f"`{name}` changes a tensor behind the back of its gradient: change a "
+                "`clone()`, or write `x + (f(x) - x).detach()`"
+            )
 
 
 def _detach(tree: Any) -> Any:

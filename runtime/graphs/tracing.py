@@ -24,7 +24,7 @@ from diamond.runtime.graphs.graph import (
     check_node,
 )
 from diamond.runtime.graphs.operators.table import find_row
-from diamond.runtime.graphs.torch_guards import guard_forward
+from diamond.runtime.graphs.torch_guards import guard_forward, list_tensors
 
 _DROPPED = ("device", "layout", "pin_memory", "memory_format", "non_blocking")
 _LIBRARIES = tuple(
@@ -50,7 +50,7 @@ def trace_model(
 def describe_tensors(module: Any) -> dict[str, TensorSpec]:
     """Describes a module's `state_dict`. A tied tensor goes by its first name."""
     names: dict[Any, list[str]] = {}
-    for name, tensor in _list_tensors(module):
+    for name, tensor in list_tensors(module).items():
         if torch.nn.parameter.is_lazy(tensor):
             raise ValueError(f"`{name}` is lazy: call the module once beforehand")
         names.setdefault(tensor, []).append(name)
@@ -71,14 +71,8 @@ def describe_tensors(module: Any) -> dict[str, TensorSpec]:
 
 def read_weights(module: Any) -> dict[str, NDArray[Any]]:
     """Returns copies of the floats that `describe_tensors` names, at least in fp32."""
-    tensors, specs = dict(_list_tensors(module)), describe_tensors(module)
+    tensors, specs = list_tensors(module), describe_tensors(module)
     return {k: _to_numpy(tensors[k]) for k, x in specs.items() if x.value is None}
-
-
-def _list_tensors(module: Any) -> list[tuple[str, Any]]:
-    saved = module.state_dict().keys()
-    buffers = [x for x in module.named_buffers(remove_duplicate=False) if x[0] in saved]
-    return [*module.named_parameters(remove_duplicate=False), *buffers]
 
 
 def _find_role(layer: Any) -> str:
@@ -91,6 +85,8 @@ def _find_role(layer: Any) -> str:
 
 
 def _to_numpy(tensor: Any) -> Any:
+    if tensor.dtype == torch.int64 and (tensor != tensor.int()).any():
+        raise TracingError("a tensor has integers beyond 32 bits: use smaller ones")
     is_narrow = tensor.is_floating_point() and tensor.dtype.itemsize < 4
     return (tensor.float() if is_narrow else tensor).numpy(force=True).copy()
 
@@ -168,9 +164,11 @@ def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
 def _export(
     module: Any, function: Any, inputs: Sequence[Input], batch: int, size: int
 ) -> Any:
+    originals = list_tensors(module)
+
     class Call(torch.nn.Module):  # type: ignore[misc]
         def forward(self, tensors: list[Any]) -> Any:
-            with guard_forward(module):
+            with guard_forward(module, originals):
                 return tuple(function(*tensors))
 
     call = Call()
@@ -227,7 +225,7 @@ def _convert(
             refs[node.name] = Ref("tensor", names[target])
         elif target is not None:
             refs[node.name] = Ref("constant", len(constants))
-            constants.append(_to_numpy(program.constants[target]))
+            constants.append(_read_constant(program.constants[target], module))
     updates = {}
     for spec in signature.output_specs:
         if spec.kind.name in ("BUFFER_MUTATION", "PARAMETER_MUTATION"):
@@ -239,6 +237,13 @@ def _convert(
             updates[names[spec.target]] = refs[spec.arg.name]
     outputs = [refs[name] for name in signature.user_outputs]
     return Graph(inputs, constants, nodes, outputs, updates)
+
+
+def _read_constant(constant: Any, module: Any) -> Any:
+    for name, x in module.named_parameters():
+        if x.requires_grad and x.untyped_storage() is constant.untyped_storage():
+            raise TracingError(f"a view of `{name}` is kept: take it in each call")
+    return _to_numpy(constant)
 
 
 def _list_needed(graph: Any) -> list[Any]:
@@ -266,10 +271,8 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
             return "float" if value.is_floating_point else name
         return refs.get(value.name) if isinstance(value, torch.fx.Node) else value
 
-    op, args = (
-        _name_operator(node.target),
-        dict(zip(("x", "other"), node.args, strict=False)),
-    )
+    op = _name_operator(node.target)
+    args = dict(zip(("x", "other"), node.args, strict=False))
     if isinstance(node.target, torch._ops.OpOverload):
         args = {}
         for i, formal in enumerate(node.target._schema.arguments):

@@ -84,7 +84,8 @@ class WeightAdapter(nnx.Module):
             b = jax.random.normal(key, b.shape, b.dtype) / math.sqrt(rows)
         else:
             a = jax.random.normal(key, a.shape, a.dtype) / math.sqrt(a[0].size)
-        self.a, self.b = nnx.Param(a), nnx.Param(b)
+        self.a = nnx.Param(a, dims=weight.dims)
+        self.b = nnx.Param(b, dims=weight.dims[:2])
 
 
 def _find_input_dims(layer: Any) -> tuple[int, int]:

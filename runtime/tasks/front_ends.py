@@ -1,6 +1,9 @@
 """Tells a user's PyTorch parts from JAX's, and imports torch only for the former."""
 
+import dis
+import functools
 import importlib.util
+import inspect
 import sys
 import zlib
 from collections.abc import Mapping
@@ -15,10 +18,11 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.data import Digits, Images
 from diamond.dsl.vocabulary.imported import GRAPH_FILE
 from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
-from diamond.dsl.vocabulary.plugins import PluginModel
+from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.graphs.graph_file import format_model
 from diamond.runtime.graphs.module import GraphModule
 from diamond.runtime.tasks.imported import ImportedModel
@@ -72,26 +76,60 @@ def convert_for_training(scheme: Scheme, parts: Any, has_own_data: bool) -> Any:
     is_live, is_imported = is_torch_module(model), isinstance(model, ImportedModel)
     if is_live or is_imported:
         _check_scheme(scheme)
-    may_use_torch = is_imported and loss is not None and "torch" in sys.modules
-    if not (is_live or may_use_torch or is_torch_module(loss)):
+    is_torch_loss = is_torch_module(loss)
+    if (is_live or is_imported) and loss is not None and not is_torch_loss:
+        # Never by trying: `.var()` runs in both libraries, with different results.
+        packages = _list_packages(loss)
+        uses_jax = not packages.isdisjoint(("jax", "optax", "flax"))
+        is_torch_loss = is_live if uses_jax == ("torch" in packages) else not uses_jax
+    if not (is_live or is_torch_loss):
         return parts
     from diamond.runtime.tasks import torch_parts
 
     has_images = is_live and not has_own_data and _has_images(scheme)
+    source = _unwrap(model) if is_live else None
     if is_live:
-        torch_parts.warn_of_mode(model)
+        if not any(layer.training for layer in model.modules()):
+            warn_user(
+                f"`{type(source).__name__}` is in evaluation mode, so it trains "
+                "without dropout and with fixed batch statistics: pass `model.train()`"
+            )
         model = torch_parts.convert_module(
-            model,
+            source,
             scheme.train.seed,
-            has_images=has_images and loss is None,
+            has_images=has_images and not is_torch_loss,
             wants_logits=loss is None or is_torch_module(loss),
         )
     functions = {
-        name: torch_parts.TorchLoss(function, has_images=has_images)
+        name: torch_parts.TorchLoss(function, source, has_images=has_images)
         for name, function in (("loss", loss), ("forward", parts.forward))
-        if function is not None
+        if is_torch_loss and function is not None
     }
     return replace(parts, model=model, **functions)
+
+
+def _list_packages(function: Any) -> set[str]:
+    """Returns the packages that a function's own code imports, or names a member of."""
+    if isinstance(plugin := getattr(function, "__self__", None), PluginLoss):
+        function = plugin.function
+    while isinstance(function := inspect.unwrap(function), functools.partial):
+        function = function.func
+    function = function if inspect.isroutine(function) else function.__call__
+    values = list(inspect.getclosurevars(function).nonlocals.values())
+    names, steps = [], list(dis.get_instructions(function))
+    for step in steps:
+        if inspect.iscode(step.argval):  # such as a comprehension
+            steps += dis.get_instructions(step.argval)
+        elif step.opname == "LOAD_GLOBAL":
+            values.append(function.__globals__.get(step.argval))
+        elif step.opname == "IMPORT_NAME":
+            names.append(step.argval)
+    names += [module.__name__ for module in map(inspect.getmodule, values) if module]
+    return {name.partition(".")[0] for name in names}
+
+
+def _unwrap(module: Any) -> Any:
+    return getattr(module, "_orig_mod", module)  # `torch.compile` wraps it.
 
 
 def _check_scheme(scheme: Scheme) -> None:
@@ -113,7 +151,7 @@ def convert_for_inference(
 
     has_images = not has_own_data and _has_images(scheme)
     return convert_module(
-        model, 0, has_images=has_images, wants_logits=not has_user_loss
+        _unwrap(model), 0, has_images=has_images, wants_logits=not has_user_loss
     )
 
 

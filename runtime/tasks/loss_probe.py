@@ -34,7 +34,7 @@ class ModelCall(NamedTuple):
 
 
 @dataclass(eq=False)
-class _ModelCalled(Exception):
+class ModelCalled(Exception):
     """Control-flow signal that aborts a loss at its call of the model."""
 
     call: ModelCall
@@ -89,11 +89,11 @@ def find_model_call(loss: LossFn, batch: Batch) -> ModelCall:
     """
 
     def abort_loss(call: ModelCall) -> NoReturn:
-        raise _ModelCalled(call)
+        raise ModelCalled(call)
 
     try:
         loss(ModelProbe(abort_loss), batch)
-    except _ModelCalled as signal:
+    except ModelCalled as signal:
         return signal.call
     raise UnsupportedLossError("does not call the model")
 

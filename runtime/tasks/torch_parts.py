@@ -15,7 +15,6 @@ import torch
 from flax import nnx
 
 from diamond.compiler.step.mean import Mean
-from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.graphs import tracing
 from diamond.runtime.graphs.graph import (
     Graph,
@@ -26,12 +25,7 @@ from diamond.runtime.graphs.graph import (
 )
 from diamond.runtime.graphs.interpreter import run_graph
 from diamond.runtime.graphs.module import GraphModule
-from diamond.runtime.tasks.loss_probe import (
-    ModelCall,
-    ModelProbe,
-    UnsupportedLossError,
-    find_model_call,
-)
+from diamond.runtime.tasks.loss_probe import ModelCall, ModelCalled
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -157,7 +151,6 @@ def _fill(tree: Any, arrays: Any) -> Any:
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False, kw_only=True)
 class _LiveModel(GraphModel):
-    source: Any
     traces: _Traces
 
     def call(self, module: Any, args: Any, kwargs: Any) -> Any:
@@ -175,7 +168,6 @@ def convert_module(
         has_images: Whether it is called with images whose channels come last.
         wants_logits: Whether to return only `logits` of outputs that have them.
     """
-    source = getattr(source, "_orig_mod", source)  # `torch.compile` wraps it.
 
     def call(args: Any, kwargs: Any) -> Any:
         if has_images:
@@ -185,7 +177,7 @@ def convert_module(
         return source(*args, **kwargs)
 
     tensors, traces = tracing.describe_tensors(source), _Traces(source, call)
-    model = _LiveModel(type(source).__name__, tensors, source=source, traces=traces)
+    model = _LiveModel(type(source).__name__, tensors, traces=traces)
     module = GraphModule(model, nnx.Rngs(seed), tracing.read_weights(source))
     # For `describe_module`, so that a run does not resume with other layers.
     module._layers = " ".join(type(x).__name__ for x in source.modules())  # type: ignore[attr-defined]
@@ -200,63 +192,29 @@ def _compute_logits(model: Any, x: Any) -> Any:
     return getattr(outputs, "logits", outputs)
 
 
-def warn_of_mode(source: Any) -> None:
-    """Warns of a module that would train in evaluation mode, as a loaded one does."""
-    if not any(layer.training for layer in source.modules()):
-        warn_user(
-            f"`{type(source).__name__}` is in evaluation mode, so it trains without "
-            "dropout and with fixed batch statistics: pass `model.train()`"
-        )
-
-
 class TorchLoss:
-    """A loss of a `GraphModule`. It gets tensors, or JAX's arrays if it fails on those.
+    """A loss in PyTorch, as a function of JAX's model and arrays.
 
-    Attributes:
-        torch_loss: A function `(model, batch) -> loss`, or a criterion of `torch.nn`.
+    Args:
+        loss: A function `(model, batch) -> loss`, or a criterion of `torch.nn`.
+        source: The model's PyTorch module. If None, the loss can only call the model.
+        has_images: Whether `x` has its channels last, and the loss wants them first.
     """
 
-    def __init__(self, loss: Any, *, has_images: bool) -> None:
-        self.torch_loss, self._has_images = loss, has_images
-        self._is_torch: bool | None = None
-        if isinstance(loss, torch.nn.Module):
-            if any(x.requires_grad for x in loss.parameters()):
-                raise ValueError("the loss has parameters: move them to the model")
-            self._is_torch = True
-        self._whole: _Traces | None = None
-        self._parts = _LossTraces(torch.nn.Module(), self._replay)
+    def __init__(self, loss: Any, source: Any, *, has_images: bool) -> None:
+        self.torch_loss, self._source, self._has_images = loss, source, has_images
+        parameters = loss.parameters() if isinstance(loss, torch.nn.Module) else ()
+        if any(x.requires_grad for x in parameters):
+            raise ValueError("the loss has parameters: move them to the model")
+        module = torch.nn.Module() if source is None else source
+        self._whole = _LossTraces(module, lambda batch: self._compute(source, batch))
+        self._parts = _LossTraces(module, self._replay)
 
     def __call__(self, model: Any, batch: Any) -> Any:
-        """Computes the loss on JAX's arrays."""
+        """Computes the loss."""
         if self._has_images:
             batch = {**batch, "x": batch["x"].transpose(0, 3, 1, 2)}
-        if self._is_torch is False:
-            return self.torch_loss(model, batch)
-        try:
-            value = self._run(model, batch)
-        except tracing.TracingError as error:
-            if isinstance(model, ModelProbe):
-                raise UnsupportedLossError("does more than call the model") from error
-            if self._is_torch:
-                raise
-            try:
-                value = self.torch_loss(model, batch)
-            except tracing.TracingError:
-                raise
-            except Exception as other:
-                reason = str(other).partition("\n")[0][:200]
-                message = f"{error}\n(read as JAX code, the loss fails too: {reason})"
-                raise ValueError(message) from error
-            self._is_torch = False
-        else:
-            self._is_torch = True
-        return value
-
-    def _run(self, model: Any, batch: Any) -> Any:
-        if isinstance(model, GraphModule) and isinstance(model.graph_model, _LiveModel):
-            source = model.graph_model.source
-            if self._whole is None:
-                self._whole = _LossTraces(source, lambda x: self._compute(source, x))
+        if self._source is not None and isinstance(model, GraphModule):
             return self._whole.run(model, batch)
         outputs: list[Any] = []
         while isinstance(result := self._parts.run(None, batch, outputs), ModelCall):
@@ -270,15 +228,14 @@ class TorchLoss:
 
     def _replay(self, batch: Any, outputs: list[Any]) -> Any:
         """Returns the loss, or its first call of the model that `outputs` lacks."""
-        left, values = list(outputs), []
+        left = list(outputs)
 
-        def loss(probe: Any, batch: Any) -> None:
-            def model(*args: Any, **kwargs: Any) -> Any:
-                return left.pop(0) if left else probe(*args, **kwargs)
-
-            values.append(self._compute(model, batch))
+        def model(*args: Any, **kwargs: Any) -> Any:
+            if not left:
+                raise ModelCalled(ModelCall(args, kwargs))
+            return left.pop(0)
 
         try:
-            return find_model_call(loss, batch)
-        except UnsupportedLossError:  # It has ended without another call.
-            return values[0]
+            return self._compute(model, batch)
+        except ModelCalled as signal:
+            return signal.call

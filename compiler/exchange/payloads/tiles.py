@@ -63,8 +63,10 @@ def find_tiling(tensor: TensorSpec, max_side: int) -> Tiling:
         shape, dims = shape[1:], dims[1:]
     if len(shape) < 2 or (dims and _OUTPUT_DIMS.issuperset(dims)):
         num_inputs = 1
+    elif dims[:1] in (("embed",), ("outputs",)):  # PyTorch's matrix is transposed.
+        num_inputs = shape[0]
     else:
-        num_inputs = shape[0] if dims[:1] == ("embed",) else math.prod(shape[:-1])
+        num_inputs = math.prod(shape[:-1])
     num_outputs = math.prod(shape) // num_inputs
     height, width = (find_divisor(n, max_side) for n in (num_inputs, num_outputs))
     rows = math.prod(tensor.shape) // (num_outputs * height)

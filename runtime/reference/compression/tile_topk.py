@@ -93,7 +93,7 @@ def list_tiles(shape: tuple[int, ...], dims: tuple[str, ...], limit: int) -> Arr
     names, sides = dims[num_stacked:], shape[num_stacked:]
     if names and set(names) <= _BIAS_DIMS:
         split = 0
-    elif len(names) > 1 and names[0] == "embed":
+    elif len(names) > 1 and names[0] in ("embed", "outputs"):
         split = 1
     else:
         split = max(len(sides) - 1, 0)

@@ -16,8 +16,9 @@ from diamond.compiler.plan import EXPERT_DIM, LAYERS
 # Along these dims, one tensor holds several matrices.
 _STACKING_DIMS = ("qkv", "kv", "gate", EXPERT_DIM)
 # A table is indexed rather than multiplied, and a head's outputs are compared.
-_TABLE_DIMS = ("vocab", "context")
+_TABLE_DIMS = ("vocab", "context", "entries")
 _HEADS = ("head", "router")
+_TORCH_HEADS = ("classifier/", "fc/", "lm_head/", "score/")
 
 
 def find_matrix(
@@ -46,6 +47,9 @@ def find_matrix(
     is_hidden = set(modules).isdisjoint(_HEADS) and set(dims).isdisjoint(_TABLE_DIMS)
     if len(axes) < 2 or name == "bias" or not is_hidden:
         return None
+    if dims[:2] == ("outputs", "inputs"):  # PyTorch's layout
+        is_head = path.startswith(_TORCH_HEADS)
+        return None if is_head else MuonDimensionNumbers(axes[1:], axes[:1])
     # Heads are outputs, with the dims within them, unless the inputs begin with them.
     heads = [i for i, axis in enumerate(axes) if dims[axis] in ("heads", "kv_heads")]
     num_outputs = len(axes) - heads[0] if heads and heads[0] else 1

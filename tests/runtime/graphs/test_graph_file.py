@@ -42,6 +42,8 @@ def test_a_graph_survives_its_file_without_the_authors_paths():
         module(np.ones((1, 2), int))
 
 
+PARAMETER = '"parameter","role":"","aliases":[],"value":null'
+BUFFER = '"buffer","role":"","aliases":[],"value":["%s",[2],"AAAAAAAAAAA="]'
 PRODUCT = '"mul.Tensor",{"x":{"input":0},"other":{"tensor":"a.b"}}'
 
 
@@ -55,6 +57,9 @@ PRODUCT = '"mul.Tensor",{"x":{"input":0},"other":{"tensor":"a.b"}}'
         ("a.b", "../b", "not a name"),
         ("a.b", "__class__.b", "is taken"),
         ("a.b", "run_graph", "is taken"),
+        ('"aliases":[]', '"aliases":["a.b"]', "same name"),
+        (PARAMETER, BUFFER % "<i4", "contradicts its kind"),
+        (PARAMETER, BUFFER % "<f4", "contradicts its kind"),
         ("<f4", "|O", "unknown type"),
         ('"updates":{}', '"updates":{"a.b":{"node":0}}', "sets a parameter"),
         ('"shape":[2]', '"shape":[9999999,9999999]', "too large"),

@@ -14,6 +14,7 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
+from tests.helpers.imported import write_model
 from tests.helpers.launching import environment
 
 torch = pytest.importorskip("torch", reason="needs torch")
@@ -82,6 +83,33 @@ def keep_average(self, h):
     return h
 
 
+def assign_average(self, h):
+    self.average = 0.9 * self.average + h.detach().mean(0)
+    return h
+
+
+def keep_in_list(take=lambda weight: weight):
+    net = Net(lambda self, h: h @ self.kept[0])
+    net.kept = [take(net.first.weight)]
+    return net
+
+
+def add_own_adapter():
+    net = Net(lambda self, h: self.first.adapter(h))
+    net.first.adapter = nn.Linear(6, 6)
+    return net
+
+
+def attend_causally():
+    torch.manual_seed(0)
+    layer = nn.TransformerEncoderLayer(2, 2, 4, 0.0, layer_norm_eps=1, batch_first=True)
+    mask = nn.Transformer.generate_square_subsequent_mask
+    return Net(
+        lambda self, h: self.encoder(h.view(-1, 3, 2), mask(3)).flatten(1),
+        encoder=nn.TransformerEncoder(layer, 1),
+    )
+
+
 def tie_and_freeze():
     net = Net(lambda self, h: self.again(h), again=nn.Linear(6, 6))
     net.again.weight = net.first.weight
@@ -99,6 +127,10 @@ MODELS = {
         each=nn.InstanceNorm1d(1, affine=True),
     ),
     "own buffer": lambda: Net(keep_average, average=nn.Buffer(torch.ones(6))),
+    "assigned buffer": lambda: Net(assign_average, average=nn.Buffer(torch.ones(6))),
+    "parameter in a list": keep_in_list,
+    "own adapter": add_own_adapter,
+    "causal mask": attend_causally,
     "fixed batch": lambda: Net(
         lambda s, h: s.norm(torch.stack([x * 2 for x in h])), norm=nn.BatchNorm1d(6)
     ),
@@ -143,6 +175,46 @@ def test_a_loss_in_jax_takes_a_pytorch_module():
     assert_trains_alike(Net(), loss)
 
 
+def test_a_penalty_follows_parameters_that_were_listed_beforehand():
+    def make_loss(model):
+        listed = list(model.parameters())
+        return lambda m, b: cross_entropy(m, b) + sum(x.square().mean() for x in listed)
+
+    net = Net()
+    assert_trains_alike(net, make_loss(net), lambda m, b: make_loss(m)(m, b))
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: keep_in_list(torch.t), "a view of `first.weight`"),
+        (lambda: Net(primes=nn.Buffer(torch.tensor([2**40]))), "beyond 32 bits"),
+    ],
+)
+def test_a_tensor_that_would_get_other_values_is_refused(make, words):
+    with pytest.raises(ValueError, match=words):
+        diamond.compile(scheme_of(), make(), batch=BATCH)
+
+
+@pytest.mark.parametrize(
+    ("loss", "correction"),
+    [
+        (lambda m, b: m(b["x"]).var(1).mean(), 0),
+        (lambda m, b: sum(torch.var(m(b[k]), 1).mean() for k in "x"), 1),
+    ],
+)
+def test_beside_an_imported_model_a_loss_is_pytorchs_if_it_names_it(
+    tmp_path, loss, correction
+):
+    w = write_model(tmp_path / "base", channels=1)
+    logits = w["fc.weight"] @ np.tanh(w["body.weight"][:, 0]) + w["fc.bias"]
+    scheme, _ = load_text('model imported { folder = "base" }')
+    batch = {"x": np.ones((2, 8, 8, 1), "float32")}
+    program = diamond.compile(scheme, loss=loss, batch=batch, root=tmp_path)
+    _, metrics = program.step(program.init(jax.random.key(0)), batch)
+    assert metrics["loss"] == pytest.approx(logits.var(ddof=correction), rel=1e-5)
+
+
 def test_dropout_does_not_depend_on_the_mesh_where_the_batch_comes_second():
     net = Net(lambda s, h: F.dropout(h.T, 0.5, s.training).T[:, None].squeeze())
     one, eight = (train_here(net, size=size)["first.weight"] for size in (1, 8))
@@ -163,6 +235,8 @@ class Reversal(torch.autograd.Function):
         (lambda s, h: h + h[h > 0].mean(), "shape depends on"),
         (lambda s, h: Reversal.apply(h), "`Reversal` has its own `backward`"),
         (lambda s, h: h.register_hook(abs) and h, "backward hook"),
+        (lambda s, h: h + h.data.clamp_(0, 1), "behind the back"),
+        (lambda s, h: torch.no_grad()(F.relu)(h, True), "behind the back"),
     ],
 )
 def test_a_refusal_names_the_cause_and_the_line(middle, words):
@@ -177,6 +251,12 @@ def test_a_refusal_names_the_cause_and_the_line(middle, words):
     [
         (lambda: Net().eval(), "evaluation mode"),
         (lambda: Net(lambda s, h: h * random.random()), "repeat those numbers"),
+        (
+            lambda: Net(
+                assign_average, average=nn.Buffer(torch.ones(6), persistent=False)
+            ),
+            "forgets `average`",
+        ),
     ],
 )
 def test_what_would_train_otherwise_than_meant_is_said(make, words):
