@@ -43,22 +43,9 @@ def rotate(x: jax.Array, angles: jax.Array) -> jax.Array:
     return jnp.concatenate([a * cos - b * sin, b * cos + a * sin], -1).astype(x.dtype)
 
 
-def attend_in_chunks(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
-    """Causal attention that holds the scores of only 256 queries at a time."""
-    positions = jnp.arange(q.shape[1])
-
-    @jax.checkpoint
-    def attend(rows: jax.Array) -> jax.Array:
-        queries = jax.lax.dynamic_slice_in_dim(q, rows[0], len(rows), axis=1)
-        mask = rows[:, None] >= positions
-        return jax.nn.dot_product_attention(queries, k, v, mask=mask[None, None])
-
-    return jax.lax.map(attend, positions.reshape(-1, 256)).swapaxes(0, 1)
-
-
 ATTENTION = {
-    "whole": functools.partial(jax.nn.dot_product_attention, is_causal=True),
-    "chunks": attend_in_chunks,
+    "plain": functools.partial(jax.nn.dot_product_attention, is_causal=True),
+    "diamond": diamond.causal_attention,
 }
 
 
@@ -86,7 +73,7 @@ class Block(nnx.Module):
 
 
 class Llama(nnx.Module):
-    """Uses nothing of Diamond."""
+    """Uses nothing of Diamond, but perhaps its attention."""
 
     def __init__(self, attention: str, rngs: nnx.Rngs) -> None:
         self.embed = nnx.Embed(VOCABULARY, WIDTH, dtype=jnp.bfloat16, rngs=rngs)
@@ -123,7 +110,7 @@ def main() -> None:
         "--tokens", type=int, nargs="+", default=[1024, 2048, 4096, 8192]
     )
     parser.add_argument("--pairs", type=int, default=3, help="runs of each model")
-    parser.add_argument("--attention", choices=ATTENTION, default="whole")
+    parser.add_argument("--attention", choices=ATTENTION, default="plain")
     options = parser.parse_args()
     os.environ.pop("JAX_COMPILATION_CACHE_DIR", None)  # Every run compiles.
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from diamond.dsl.vocabulary.scheme import student_of as student_of
     from diamond.runtime.data.user_arrays import Padded as Padded
     from diamond.runtime.data.user_data import dataset as dataset
+    from diamond.runtime.models.attention import causal_attention as causal_attention
     from diamond.runtime.monitoring.tensorboard import tensorboard as tensorboard
     from diamond.runtime.sums.build import sums as sums
     from diamond.runtime.training.result import TrainingResult as TrainingResult
@@ -64,6 +65,7 @@ _EXPORTS = {
     "dsl.vocabulary.hugging_face": ["read_transformer"],
     "runtime.data.user_arrays": ["Padded"],
     "runtime.data.user_data": ["dataset"],
+    "runtime.models.attention": ["causal_attention"],
     "runtime.sums.build": ["sums"],
     "runtime.training.result": ["TrainingResult"],
     "runtime.monitoring.tensorboard": ["tensorboard"],

@@ -136,7 +136,10 @@ def causal_attention(
     document_ids: jax.Array | None = None,
     window: int | None = None,
 ) -> jax.Array:
-    """Computes causally masked `softmax(q k / sqrt(head_dim)) v` on one device.
+    """Computes causally masked `softmax(q k / sqrt(head_dim)) v`.
+
+    Beyond 1,024 tokens, it never holds a score for each pair of them: it takes the
+    accelerator's fused kernel, or works in blocks.
 
     Args:
         q: Queries, `[examples, tokens, heads, head_dim]`.
@@ -148,7 +151,17 @@ def causal_attention(
 
     Returns:
         An array shaped like `q`, in the dtype of `v`. The softmax uses at least fp32.
+
+    Raises:
+        ValueError: If the shapes do not fit each other.
     """
+    fits = q.ndim == k.ndim == 4 and q.shape[2] % k.shape[2] == 0
+    if not (fits and k.shape == v.shape == (*q.shape[:2], k.shape[2], q.shape[3])):
+        raise ValueError(
+            "`causal_attention` takes `[examples, tokens, heads, head_dim]`, where the "
+            f"heads of `k` and `v` divide those of `q`, not {q.shape}, {k.shape} and "
+            f"{v.shape}"
+        )
     _, num_tokens, _, head_dim = q.shape
     if is_long(num_tokens):
         return attend_long(q, k, v, document_ids, window)
