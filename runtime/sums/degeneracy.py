@@ -5,9 +5,12 @@ likelihood estimates in logistic regression models" (1984): there is no finite s
 if some direction moves rows towards their class, and none away from it.
 """
 
+from collections.abc import Callable
+from typing import NamedTuple
+
 import numpy as np
 
-from diamond.runtime.sums.contract import Columns, FitError
+from diamond.runtime.sums.contract import Arrays, Columns, FitError
 from diamond.runtime.sums.moments import Array, name_columns
 
 # Columns are collinear if their correlation matrix has an eigenvalue under this.
@@ -16,6 +19,19 @@ COLLINEAR = 1e-11
 SEPARATING = 1e-8
 # A curvature under this fraction of the others is lost in rounding.
 FLAT = 1e-13
+
+
+class Separation(NamedTuple):
+    """How the loss of a family can fall forever.
+
+    Attributes:
+        find_gains: `(change of scores, y) -> moves`, which are positive where a row
+            gains however far the change goes, and negative where it loses in the end.
+        explain: `(the columns at fault, totals) -> message`.
+    """
+
+    find_gains: Callable[[Array, Array], Array]
+    explain: Callable[[str, Arrays], str]
 
 
 def find_references(columns: Columns, mean: Array, spread: Array) -> list[int]:
@@ -43,12 +59,6 @@ def check_collinearity(names: Array, scatter: Array, l2: float) -> None:
         )
 
 
-def sum_moves(logits: Array, y: Array, weights: Array) -> tuple[float, float]:
-    """Sums how far a change of logits moves rows from their class, and towards it."""
-    gains = (logits[y, np.arange(len(y))] - logits) * weights
-    return -gains[gains < 0].sum(), gains[gains > 0].sum()
-
-
 def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
     """Returns a direction that moves only rows whose class is certain within rounding.
 
@@ -58,24 +68,30 @@ def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
     return inverse[inflation.argmax()] if inflation.max() > 1 / FLAT else None
 
 
-def make_separation_error(
-    columns: Columns, direction: Array, classes: Array
-) -> FitError:
-    """Names the columns that matter in a direction which separates the classes.
-
-    Args:
-        columns: For the names.
-        direction: `[features, outputs]`, for standardized columns.
-        classes: The weight of each class.
-    """
+def name_separating(columns: Columns, direction: Array) -> str:
+    """Names the standardized columns that matter in `[features, outputs]`."""
     sizes = np.linalg.norm(direction, axis=1)
     largest = np.argsort(-sizes)[: np.sum(sizes > 0.05 * sizes.max())]
-    advice = "set `l2`, or leave out a column that gives the class away"
-    # So few rows are easily separated, and are often a misspelled class.
-    if classes.min() <= len(sizes) * classes.sum() / columns.num_rows:
-        advice = f"check the rare class `{columns.classes[classes.argmin()]}`, {advice}"
-    return FitError(
-        f"the classes of `{columns.target}` are separated by "
-        f"{name_columns(columns.features[i] for i in largest)} in some or all rows, so "
-        f"the coefficients grow without bound: {advice}"
-    )
+    return name_columns(columns.features[i] for i in largest)
+
+
+def separate_classes(columns: Columns, contrasts: Array) -> Separation:
+    """A row gains if the logit of its class grows beside the others."""
+
+    def find_gains(change: Array, y: Array) -> Array:
+        logits = contrasts @ change
+        return np.asarray(logits[y, np.arange(len(y))] - logits)
+
+    def explain(names: str, totals: Arrays) -> str:
+        classes = totals["classes"]
+        advice = "set `l2`, or leave out a column that gives the class away"
+        # So few rows are easily separated, and are often a misspelled class.
+        if classes.min() <= len(columns.features) * classes.sum() / columns.num_rows:
+            rarest = columns.classes[classes.argmin()]
+            advice = f"check the rare class `{rarest}`, {advice}"
+        return (
+            f"the classes of `{columns.target}` are separated by {names} in some or "
+            f"all rows, so the coefficients grow without bound: {advice}"
+        )
+
+    return Separation(find_gains, explain)

@@ -74,6 +74,13 @@ def unpack_gram(triangle: Array) -> Array:
     return gram
 
 
+def solve(matrix: Array, right: Array) -> Array:
+    """Solves a positive semidefinite system whose columns may differ in scale."""
+    norms = np.sqrt(np.maximum(np.diag(matrix), 1e-300))[:, None]
+    damped = matrix / norms / norms.T + 1e-15 * np.eye(len(matrix))
+    return np.asarray(np.linalg.solve(damped, right / norms) / norms)
+
+
 def check_unknowns(count: int) -> None:
     """Raises `ValueError` if a square matrix of this side is too large to send."""
     if count > MAX_UNKNOWNS:

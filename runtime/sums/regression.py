@@ -22,9 +22,9 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic
 from diamond.runtime.data import sampling
-from diamond.runtime.sums import degeneracy, likelihoods, moments
+from diamond.runtime.sums import degeneracy, families, moments
 from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
-from diamond.runtime.sums.moments import Array
+from diamond.runtime.sums.moments import Array, solve
 
 # Fits that exist have mostly ended by then, and never pay for the test.
 STEPS_BEFORE_SEPARATION_TEST = 5
@@ -32,6 +32,7 @@ STEPS_BEFORE_SEPARATION_TEST = 5
 ROUGH_TOLERANCE = 1e-3
 MAX_ROUGH_PASSES = 15
 _LEFT = "rough_passes_left"
+FAMILIES = {Linear: families.make_gaussian, Logistic: families.make_categorical}
 
 
 def regression(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
@@ -75,16 +76,9 @@ def _start_from_sample(sums: Sums, rough: Sums) -> Sums:
 
 
 def _build(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
-    contrasts = np.ones((1, 1))
-    if isinstance(term, Logistic):
-        if len(columns.classes) < 2:
-            raise ValueError(
-                f"`logistic` needs two classes, but `{columns.target}` has one"
-            )
-        moments.check_unknowns((1 + len(columns.features)) * (len(columns.classes) - 1))
-        contrasts = likelihoods.make_contrasts(len(columns.classes))
+    family = FAMILIES[type(term)](term, columns)
     moments.check_unknowns(1 + len(columns.features))
-    model = _Regression(columns, term.l2, tolerance, contrasts)
+    model = _Regression(columns, term.l2, tolerance, family)
     return Sums(
         model.init,
         model.statistics,
@@ -92,7 +86,7 @@ def _build(term: Linear | Logistic, columns: Columns, tolerance: float) -> Sums:
         lambda _, params: bool(params["is_done"]),
         model.predict,
         model.measure,
-        max_passes=100 if model.has_classes else 8,
+        max_passes=8 if family.is_least_squares else 100,
         tabulate=model.tabulate,
         export=model.export,
     )
@@ -103,25 +97,19 @@ class _Regression:
     columns: Columns
     l2: float
     tolerance: float
-    contrasts: Array  # [classes, outputs], or [[1]] for `linear`
-
-    @property
-    def has_classes(self) -> bool:
-        return len(self.contrasts) > 1
-
-    @property
-    def reported(self) -> Array:
-        """The contrasts of the classes that have coefficients."""
-        return self.contrasts[1:] if len(self.contrasts) == 2 else self.contrasts
+    family: families.Family
 
     def init(self, seed: int) -> Arrays:
-        size, outputs = 1 + len(self.columns.features), self.contrasts.shape[1]
+        size, outputs = 1 + len(self.columns.features), self.family.reported.shape[1]
         shapes: dict[str, Any] = {
             "center": size - 1,
             "spread": size,  # 1 for the intercept, and 0 for a column that is left out
             "weights": (size, outputs),  # of the rows of `moments.augment`
             "step": (size, outputs),  # the last change of the weights
-            "errors": (size, len(self.reported)),  # in the columns' units; 0 if none
+            "errors": (
+                size,
+                len(self.family.reported),
+            ),  # in the columns' units; 0 if none
             "objective": (),  # before that step
             "descent": (),  # its fall, if it were linear in the step
             "num_steps": (),
@@ -133,12 +121,7 @@ class _Regression:
         x, y, weights = rows
         design = moments.augment(x, params["center"])
         scores = params["weights"].T @ design
-        if self.has_classes:
-            losses, slopes, curvatures = likelihoods.cross_entropy(
-                scores, y, self.contrasts
-            )
-        else:
-            losses, slopes, curvatures = likelihoods.squared_error(scores, y)
+        losses, slopes, curvatures = self.family.differentiate(scores, y)
         sums = {
             LOSS: losses @ weights,
             "gradient": design @ (slopes * weights).T,
@@ -146,22 +129,21 @@ class _Regression:
                 [moments.pack_gram(design, c * weights) for c in curvatures]
             ),
         }
-        if not self.has_classes:
-            return sums | {"rows": np.array(np.count_nonzero(weights), float)}
-        # The weights show the separation of all rows, and the last step that of some.
-        sums["moves"] = np.zeros((2, 2))
-        if not self.l2 and params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST:
-            for row, change in enumerate((scores, params["step"].T @ design)):
-                logits = self.contrasts @ change
-                sums["moves"][row] = degeneracy.sum_moves(logits, y, weights)
-        return sums | {"classes": np.bincount(y, weights, len(self.contrasts))}
+        if separation := self.family.separation:
+            sums["moves"] = np.zeros((2, 2))
+            if not self.l2 and params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST:
+                # The weights show that of all rows, and the last step that of some.
+                for row, change in enumerate((scores, params["step"].T @ design)):
+                    gains = separation.find_gains(change, y) * weights
+                    sums["moves"][row] = -gains[gains < 0].sum(), gains[gains > 0].sum()
+        return sums | self.family.count(rows)
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
         if not params["num_steps"]:
             return params | self._start(params["center"], totals)
         weights, step = params["weights"], params["step"]
         objective = totals[LOSS] + self.l2 / 2 * np.sum(weights[1:] ** 2)
-        if self.has_classes:
+        if self.family.separation:
             for change, (away, towards) in zip(
                 (weights, step), totals["moves"], strict=True
             ):
@@ -180,8 +162,7 @@ class _Regression:
 
     def _start(self, center: Array, totals: Arrays) -> Arrays:
         """Solves from the sums at weights of zero, where all rows curve alike."""
-        curvature = np.var(self.contrasts[:, 0]) if self.has_classes else 1
-        gram = moments.unpack_gram(totals["hessian"][0]) / curvature
+        gram = moments.unpack_gram(totals["hessian"][0]) / self.family.curvature
         (mean, spread, is_accurate), scatter = moments.split_gram(center, gram)
         if not is_accurate:
             return {"center": mean}
@@ -193,21 +174,8 @@ class _Regression:
         degeneracy.check_collinearity(names, scatter, self.l2)
         cross = (np.outer(mean - center, gradient[0]) - gradient[1:])[used]
         weights, ridge = np.zeros_like(gradient), self.l2 * np.eye(len(scatter))
-        if self.has_classes:
-            shares = totals["classes"] / total
-            if not shares.all():
-                raise FitError(
-                    f"class `{self.columns.classes[shares.argmin()]}` of "
-                    f"`{self.columns.target}` has no training row with a weight: "
-                    "delete its rows, hold out fewer, or number the classes of arrays "
-                    "from 0 without gaps"
-                )
-            weights[0], weights[1:][used] = _discriminate(
-                scatter / total, cross / total, ridge / total, shares, self.contrasts
-            )
-        else:
-            weights[0] = -gradient[0] / total
-            weights[1:][used] = _solve(scatter + ridge, cross)
+        products = families.Products(total, scatter, cross, ridge)
+        weights[0], weights[1:][used] = self.family.guess(totals, products)
         descent = abs(gradient[0] @ weights[0]) + np.sum(cross * weights[1:][used])
         return {
             "center": mean,
@@ -230,7 +198,7 @@ class _Regression:
         blocks = moments.unpack_gram(blocks.transpose(1, 2, 0)).transpose(0, 2, 1, 3)
         hessian = blocks.reshape(weights.size, -1) + np.diag(penalty)
         inverse, both = np.zeros_like(hessian), np.ix_(used, used)
-        inverse[both] = _solve(hessian[both], np.eye(used.sum()))
+        inverse[both] = solve(hessian[both], np.eye(used.sum()))
         gradient = totals["gradient"].ravel() + penalty * weights.ravel()
         step = -(inverse @ gradient).reshape(weights.shape)
         descent = -gradient @ step.ravel()
@@ -238,7 +206,7 @@ class _Regression:
         length, before = (np.linalg.norm(spread * x) for x in (step, params["step"]))
         has_stalled = 2 * length >= before  # Near the solution, only rounding does so.
         variance, bound = 1.0, self.tolerance
-        if self.has_classes:
+        if not self.family.is_least_squares:
             flat = degeneracy.find_flat_direction(hessian, inverse)
             if has_stalled and descent < 1e-16 * objective and length > 1e-3:
                 flat = step
@@ -273,13 +241,13 @@ class _Regression:
         self, params: Arrays, totals: Arrays, change: Array
     ) -> FitError:
         scaled = params["spread"][:, None] * change.reshape(params["step"].shape)
-        return degeneracy.make_separation_error(
-            self.columns, scaled[1:], totals["classes"]
-        )
+        assert self.family.separation
+        names = degeneracy.name_separating(self.columns, scaled[1:])
+        return FitError(self.family.separation.explain(names, totals))
 
     def _find_errors(self, params: Arrays, covariance: Array) -> Array:
         """Converts the weights' covariance to the coefficients' standard errors."""
-        reported, to_units = self.reported, self._map_to_units(params)
+        reported, to_units = self.family.reported, self._map_to_units(params)
         by_class = np.einsum("iajb,ka,kb->kij", covariance, reported, reported)
         variances = np.sum((to_units @ by_class) * to_units, -1).T
         return np.asarray(np.sqrt(np.maximum(variances, 0)))
@@ -294,53 +262,29 @@ class _Regression:
     def predict(self, params: Any, x: jax.Array) -> jax.Array:
         """Returns a number for each row, or a logit for each row and class."""
         scores = (x - params["center"]) @ params["weights"][1:] + params["weights"][0]
-        return jnp.asarray(
-            scores @ self.contrasts.T if self.has_classes else scores[:, 0]
-        )
+        return jnp.asarray(self.family.predict(scores))
 
     def measure(
         self, params: Any, batch: Mapping[str, jax.Array]
     ) -> dict[str, jax.Array]:
-        outputs, y = self.predict(params, batch["x"]), batch["y"]
-        if not self.has_classes:
-            return moments.weigh_loss((outputs - y) ** 2, batch)
-        losses = -jnp.take_along_axis(jax.nn.log_softmax(outputs), y[:, None], 1)[:, 0]
-        return moments.weigh_loss(losses, batch) | {"accuracy": outputs.argmax(1) == y}
+        metrics = self.family.measure(self.predict(params, batch["x"]), batch["y"])
+        return metrics | moments.weigh_loss(metrics[LOSS], batch)
 
     def export(self, params: Arrays) -> Arrays:
-        weights = self._map_to_units(params) @ params["weights"] @ self.reported.T
+        weights = (
+            self._map_to_units(params) @ params["weights"] @ self.family.reported.T
+        )
         return {"intercept": weights[0], "coefficients": weights[1:].T}
 
     def tabulate(self, params: Arrays) -> list[dict[str, Any]]:
-        weights = self._map_to_units(params) @ params["weights"] @ self.reported.T
+        weights = (
+            self._map_to_units(params) @ params["weights"] @ self.family.reported.T
+        )
         errors = np.where(params["errors"] > 0, params["errors"], np.nan)
         names, table = ("(intercept)", *self.columns.features), []
-        for k, name in enumerate(self.columns.classes[-weights.shape[1] :] or [""]):
+        for k, name in enumerate(self.family.classes or [""]):
             values = {"coefficient": weights[:, k]}
             values |= {} if self.l2 else {"standard_error": errors[:, k]}
-            label = {"class": name} if self.has_classes else {}
+            label = {"class": name} if self.family.classes else {}
             table += [label | row for row in moments.make_table(names, values)]
         return table
-
-
-def _solve(matrix: Array, right: Array) -> Array:
-    """Solves a positive semidefinite system whose columns may differ in scale."""
-    norms = np.sqrt(np.maximum(np.diag(matrix), 1e-300))[:, None]
-    damped = matrix / norms / norms.T + 1e-15 * np.eye(len(matrix))
-    return np.asarray(np.linalg.solve(damped, right / norms) / norms)
-
-
-def _discriminate(
-    covariance: Array, cross: Array, ridge: Array, shares: Array, contrasts: Array
-) -> tuple[Array, Array]:
-    """Returns the intercepts and weights that are exact for normal classes."""
-    codes = contrasts - shares @ contrasts
-    code_covariance = (codes.T * shares) @ codes
-    slopes = np.linalg.solve(code_covariance, cross.T).T
-    total = covariance + ridge / np.diag(code_covariance).mean()
-    # Of classes that hardly overlap, the variance within would give weights too large.
-    do_overlap = np.sum(_solve(total, slopes) * cross) < 0.7
-    weights = _solve(total - do_overlap * slopes @ cross.T, slopes)
-    logits = np.log(shares) - np.sum((slopes @ codes.T) * (weights @ codes.T), 0) / 2
-    centered = contrasts - contrasts.mean(0)
-    return np.linalg.lstsq(centered, logits - logits.mean())[0], weights
