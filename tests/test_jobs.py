@@ -99,6 +99,7 @@ def test_a_transformer_trains_by_a_scheme_as_in_a_loop_of_ones_own(tmp_path) -> 
     assert by_scheme["guessed"] == pytest.approx(in_own_loop["guessed"], abs=5e-3)
 
 
+@pytest.mark.slow
 def test_a_llama_goes_there_and_back(tmp_path) -> None:
     transformers = pytest.importorskip("transformers", reason="needs transformers")
     torch = pytest.importorskip("torch", reason="needs torch")

@@ -28,10 +28,7 @@ from diamond.dsl.vocabulary.data import (
     Text,
     get_path_arguments,
 )
-from diamond.dsl.vocabulary.imported import (
-    MAX_FILE_BYTES,
-    get_folder,
-)
+from diamond.dsl.vocabulary.imported import MAX_FILE_BYTES, get_folder
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
@@ -42,10 +39,7 @@ from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Dataset, concat_batches, no_log
-from diamond.runtime.data.model_folder import (
-    check_pinned,
-    list_model_files,
-)
+from diamond.runtime.data.imported import check_pinned, list_model_files
 from diamond.runtime.data.open import explain_missing_library
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
 from diamond.runtime.data.sampling import Integers, make_fast_permutation

@@ -7,10 +7,7 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.model_folder import (
-    Listing,
-    digest_model,
-)
+from diamond.runtime.data.imported import Listing, digest_model
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.policy import describe_statistics

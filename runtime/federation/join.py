@@ -15,15 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.imported import (
-    get_folder,
-)
+from diamond.dsl.vocabulary.imported import get_folder
 from diamond.runtime.console.progress import Progress
+from diamond.runtime.data.imported import Listing, check_pinned
 from diamond.runtime.data.limits import DataLimits
-from diamond.runtime.data.model_folder import (
-    Listing,
-    check_pinned,
-)
 from diamond.runtime.failures import SetupError, explain_out_of_memory
 from diamond.runtime.federation import farewell, model_transfer, protocol
 from diamond.runtime.federation.disclosure import describe_model, describe_study

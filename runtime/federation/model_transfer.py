@@ -12,7 +12,7 @@ import numpy as np
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary.imported import MAX_FILE_BYTES, REQUIRED_FILES
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.model_folder import Listing, digest_model, list_model_files
+from diamond.runtime.data.imported import Listing, digest_model, list_model_files
 from diamond.runtime.data.paths import is_hidden
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.federation.expectations import Expected

@@ -13,9 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Scheme, Table
-from diamond.runtime.data.model_folder import (
-    Listing,
-)
+from diamond.runtime.data.imported import Listing
 from diamond.runtime.data.site_encodings import (
     check_encoding,
     compare_encodings,

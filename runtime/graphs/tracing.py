@@ -34,10 +34,6 @@ _LIBRARIES = tuple(
 _BATCH_SIZES = (*range(2, 20), 32, 64, 100, 128, 256, 512, 1024)
 
 
-class TracingError(ValueError):
-    """Says why some code has no graph, and where."""
-
-
 def trace_model(
     module: Any, function: Callable[..., Sequence[Any]], inputs: Sequence[Input]
 ) -> GraphModel:
@@ -86,7 +82,7 @@ def _find_role(layer: Any) -> str:
 
 def _to_numpy(tensor: Any) -> Any:
     if tensor.dtype == torch.int64 and (tensor != tensor.int()).any():
-        raise TracingError("a tensor has integers beyond 32 bits: use smaller ones")
+        raise ValueError("a tensor has integers beyond 32 bits: use smaller ones")
     is_narrow = tensor.is_floating_point() and tensor.dtype.itemsize < 4
     return (tensor.float() if is_narrow else tensor).numpy(force=True).copy()
 
@@ -106,7 +102,7 @@ def trace(
         is_training: False traces with all layers in evaluation mode.
 
     Raises:
-        TracingError: If the code fails, or does what no graph can.
+        ValueError: If the code fails, or does what no graph can.
     """
     batch = next((x.shape[0] for x in inputs if x.shape), None) or 1
     with _trace_quietly(module, is_training):
@@ -152,7 +148,7 @@ def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
         if "DataDependent" in type(error).__name__:
             reason = "it branches on a tensor's value or reads it: use `torch.where`"
         place = _find_place("".join(traceback.format_tb(error.__traceback__)))
-        raise TracingError(f"PyTorch code has no graph {place}: {reason}") from error
+        raise ValueError(f"PyTorch code has no graph {place}: {reason}") from error
     finally:
         logging.disable(level)
         for layer, mode in modes.items():
@@ -230,7 +226,7 @@ def _convert(
     for spec in signature.output_specs:
         if spec.kind.name in ("BUFFER_MUTATION", "PARAMETER_MUTATION"):
             if spec.target not in names or specs[names[spec.target]].kind != "buffer":
-                raise TracingError(
+                raise ValueError(
                     f"a call changes `{spec.target.removeprefix('model.')}`: only a "
                     "persistent buffer of floats, or of one integer, may change"
                 )
@@ -242,7 +238,7 @@ def _convert(
 def _read_constant(constant: Any, module: Any) -> Any:
     for name, x in module.named_parameters():
         if x.requires_grad and x.untyped_storage() is constant.untyped_storage():
-            raise TracingError(f"a view of `{name}` is kept: take it in each call")
+            raise ValueError(f"a view of `{name}` is kept: take it in each call")
     return _to_numpy(constant)
 
 
@@ -292,9 +288,9 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
     if op.startswith("as_strided"):  # Its row knows nothing of PyTorch's memory.
         base = args["x"].meta["val"]
         if not base.is_contiguous() or base.storage_offset():
-            raise TracingError(f"`{op}` needs a contiguous copy, not a view, {place}")
+            raise ValueError(f"`{op}` needs a contiguous copy, not a view, {place}")
     if node.meta.get("unbacked_bindings"):
-        raise TracingError(
+        raise ValueError(
             f"a number or a shape depends on a tensor's values (`{op}`), {place}: keep "
             "tensors instead of `item()`, and mask with `torch.where`"
         )
@@ -304,7 +300,7 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
         check_node(converted)
     except ValueError as error:
         advice = "compute it with other operators"
-        raise TracingError(f"{error}, {place}: {advice}") from None
+        raise ValueError(f"{error}, {place}: {advice}") from None
     return converted
 
 

@@ -8,8 +8,7 @@ from flax import nnx
 
 from diamond.dsl.vocabulary.losses import Loss, has_numeric_targets
 from diamond.runtime.data.dataset import Dataset
-from diamond.runtime.data.imported import ModelFolder
-from diamond.runtime.data.model_folder import Listing
+from diamond.runtime.data.imported import Listing, ModelFolder
 from diamond.runtime.graphs.graph import GraphModel
 from diamond.runtime.graphs.module import GraphModule
 

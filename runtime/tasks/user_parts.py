@@ -22,9 +22,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.model_folder import (
-    digest_model,
-)
+from diamond.runtime.data.imported import digest_model
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.decomposition import ReadBatch

@@ -16,8 +16,7 @@ from diamond.dsl.vocabulary.imported import GRAPH_FILE, get_folder
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.imported import read_file, read_folder
-from diamond.runtime.data.model_folder import list_model_files
+from diamond.runtime.data.imported import list_model_files, read_file, read_folder
 from diamond.runtime.failures import DataError, InvalidSchemeError, as_data_error
 from diamond.runtime.graphs.graph import GraphModel
 from diamond.runtime.graphs.graph_file import parse_model

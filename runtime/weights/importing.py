@@ -15,7 +15,7 @@ from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary import Scheme, imported
 from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
 from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.model_folder import digest_model
+from diamond.runtime.data.imported import digest_model
 from diamond.runtime.failures import SetupError, as_data_error, format_reason
 from diamond.runtime.graphs.graph import describe_array
 from diamond.runtime.graphs.graph_file import format_model

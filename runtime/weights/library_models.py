@@ -125,6 +125,7 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     data = 'data text { files = "texts/*.txt" }'
     if task != "language":  # A decoder classifies at the last token that is no padding.
         tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+        tokenizer.padding_side = "right"  # An export must pad as the training does.
         config.pad_token_id, tokenizer.model_max_length = tokenizer.pad_token_id, length
         data = 'data table { files = "texts.csv"; text = "text"; target = "label" }'
     padding = tokenizer.pad_token_id or 0

@@ -58,6 +58,7 @@ def test_an_optimizer_that_pytorch_would_not_follow_is_refused(optimizer, messag
         open_contest("ddp", [f"train.optimizer={optimizer}"]).optimizer()
 
 
+@pytest.mark.slow
 def test_another_model_than_the_scheme_s_is_refused():
     pytest.importorskip("torch", reason="needs torch")
     from benchmarks.frontier.torch_model import Model

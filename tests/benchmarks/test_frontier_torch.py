@@ -55,6 +55,7 @@ def test_a_recipe_has_the_numbers_and_batches_of_its_scheme():
 
 
 @pytest.mark.parametrize(("bits", "value_bytes"), [(2, 512 // 4 + 4 * 4), (16, 1024)])
+@pytest.mark.slow
 def test_a_round_is_one_message_with_places_of_12_bits(bits, value_bytes):
     torch = pytest.importorskip("torch", reason="needs torch")
     from benchmarks.frontier.torch_sparse import SparseMean

@@ -173,6 +173,7 @@ def test_an_import_replaces_only_an_import_and_only_if_it_agrees(
 def test_a_classifier_of_texts_goes_there_and_back(hf, torch, tune, name):
     save_text_model(hf, name)
     update_json("theirs/config.json", CODE)
+    update_json("theirs/tokenizer_config.json", {"padding_side": "left"})
     rows = [f"{text},{'ab'[i % 2]}" for i, text in enumerate(TEXTS * 10)]
     Path("texts.csv").write_text("\n".join(["text,label", *rows]))
     out = tune("--classes", 2, "--length", 6)

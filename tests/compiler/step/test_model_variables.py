@@ -166,6 +166,7 @@ class Plain(Still):
         return self.head(nnx.relu(self.norm(self.hidden(x))))
 
 
+@pytest.mark.slow
 def test_running_averages_are_those_of_pytorch() -> None:
     torch = pytest.importorskip("torch", reason="needs torch")
     sgd = Call("sgd", (("learning_rate", 0.1),))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.data.model_folder import digest_model, list_model_files
+from diamond.runtime.data.imported import digest_model, list_model_files
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation import join, model_transfer
 from diamond.runtime.federation.expectations import Expectations

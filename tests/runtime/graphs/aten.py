@@ -5,13 +5,18 @@
 Arguments are those of the ATen schema, with NumPy's arrays and dtypes for PyTorch's.
 """
 
+import functools
+import inspect
 import keyword
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.runtime.graphs.operators import table
 from diamond.runtime.graphs.operators.table import find_row
+from diamond.runtime.models.example_keys import make_example_keys
 
 DROPPED = {"device", "layout", "pin_memory", "memory_format", "non_blocking"}
 DROPPED |= {"generator"}
@@ -36,6 +41,27 @@ def bind(operator, args=(), kwargs=None):
         for a in schema
         if a.name not in DROPPED
     }
+
+
+def make_draw(first=0, count=1):
+    key = make_example_keys(jnp.array([0, 7], "uint32"), first, count)
+    return lambda sample, shape: sample(key, shape)
+
+
+def supply(name, **given):
+    """Returns a row with the arguments that the interpreter adds."""
+    function, given = (
+        table.find_row(name) or table.find_row(f"{name}.default"),
+        {"draw": make_draw(), "axes": ()} | given,
+    )
+    wanted = given.keys() & inspect.signature(function).parameters
+    return functools.partial(function, **{key: given[key] for key in wanted})
+
+
+def split_arguments(name, values):
+    pairs = list(zip(find_operator(name)._schema.arguments, values, strict=False))
+    named = {formal.name: x for formal, x in pairs if formal.kwarg_only}
+    return values[: len(values) - len(named)], named
 
 
 def to_torch(value):

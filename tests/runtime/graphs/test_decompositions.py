@@ -79,8 +79,8 @@ def test_decomposed_calls_match_eager_pytorch():
 @pytest.mark.parametrize("view", [lambda x: x.t(), lambda x: x[1:]])
 def test_strides_into_the_memory_of_a_view_are_refused(view):
     module = import_torch().nn.Identity()
-    from diamond.runtime.graphs.tracing import TracingError, trace
+    from diamond.runtime.graphs.tracing import trace
 
     inputs = [Input("float", X.shape)]
-    with pytest.raises(TracingError, match=r"as_strided.* needs a contiguous"):
+    with pytest.raises(ValueError, match=r"as_strided.* needs a contiguous"):
         trace(module, lambda x: [view(x).as_strided([3], [2], 1)], inputs, True)

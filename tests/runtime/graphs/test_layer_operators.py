@@ -1,7 +1,6 @@
 """The rows of layers against PyTorch's operators, on seeded random arguments."""
 
 import functools
-import inspect
 import itertools
 import zlib
 
@@ -11,15 +10,14 @@ import numpy as np
 import pytest
 from jax.sharding import Mesh, PartitionSpec
 from jax.test_util import check_grads
-from scipy import stats
 
 from diamond.runtime.graphs.graph import Input
 from diamond.runtime.graphs.interpreter import run_graph
 from diamond.runtime.graphs.operators.table import OPERATORS, find_row
-from diamond.runtime.models.example_keys import make_example_keys
 from tests.runtime.graphs import aten
+from tests.runtime.graphs.aten import split_arguments, supply
 
-FILES = ("convolutions", "draws", "norms", "pools", "products")
+FILES = ("convolutions", "norms", "pools", "products")
 CASES = {}  # By operator: a function that yields its arguments, and options.
 BOTH = (False, True)
 
@@ -219,50 +217,6 @@ def _(r, name):
 
 
 ONES = np.ones((4, 5000), np.float32)
-INT = np.dtype("int64")
-DRAWS = {
-    "native_dropout": (ONES, 0.75, True),
-    "rand": (ONES.shape,),
-    "randn": (ONES.shape,),
-    "rand_like": (ONES,),
-    "randn_like": (ONES,),
-    "randint": (5, ONES.shape, INT),
-    "randint.low": (-2, 5, ONES.shape, INT),
-    "randint_like": (ONES, 5),
-    "randint_like.low_dtype": (ONES, 2, 5),
-    "randperm": (20000, INT),
-    "bernoulli": (ONES / 4,),
-    "bernoulli.p": (ONES, 0.8),
-    "bernoulli.Tensor": (ONES, ONES[0] / 3),
-    "uniform": (ONES, -2.0, 3.0),
-    "exponential": (ONES, 3.0),
-    "normal.Tensor_float": (ONES, 2.0),
-    "normal.float_Tensor": (3.0, ONES / 2),
-    "normal.Tensor_Tensor": (ONES, 3 * ONES[0]),
-    "normal.float_float": (2.0, 3.0, ONES.shape),
-    "normal_functional": (ONES, 2.0, 3.0),
-}
-
-
-def make_draw(first=0, count=1):
-    key = make_example_keys(jnp.array([0, 7], "uint32"), first, count)
-    return lambda sample, shape: sample(key, shape)
-
-
-def supply(name, **given):
-    """Returns a row with the arguments that the interpreter adds."""
-    function, given = (
-        find_row(name) or find_row(f"{name}.default"),
-        {"draw": make_draw(), "axes": ()} | given,
-    )
-    wanted = given.keys() & inspect.signature(function).parameters
-    return functools.partial(function, **{key: given[key] for key in wanted})
-
-
-def split_arguments(name, values):
-    pairs = list(zip(aten.find_operator(name)._schema.arguments, values, strict=False))
-    named = {formal.name: x for formal, x in pairs if formal.kwarg_only}
-    return values[: len(values) - len(named)], named
 
 
 @pytest.fixture
@@ -281,7 +235,7 @@ def compare(monkeypatch):
 def test_no_row_is_left_out():
     files = {k: getattr(x, "func", x).__module__ for k, x in OPERATORS.items()}
     rows = {k.removesuffix(".default") for k, x in files.items() if x.endswith(FILES)}
-    assert rows == {*CASES, *(name.partition(".")[0] for name in DRAWS)}
+    assert rows == set(CASES)
 
 
 @pytest.mark.slow
@@ -299,32 +253,6 @@ def test_what_accelerators_run_agrees_with_pytorch(name, compare, monkeypatch):
         jax.lax, "platform_dependent", lambda *x, cpu, default: default(*x)
     )
     compare(name, count=9)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", DRAWS)
-def test_a_draw_has_the_distribution_of_pytorchs(name):
-    aten.import_torch().manual_seed(0)
-    operator, call = aten.find_operator(name), split_arguments(name, DRAWS[name])
-    args, named = jax.tree.map(aten.to_torch, call)
-    call[1].update(dict.fromkeys(named, int))
-    got = jax.jit(lambda: supply(name)(**aten.bind(operator, *call)))()
-    for ours, theirs in zip(
-        *map(jax.tree.leaves, (got, operator(*args, **named))), strict=True
-    ):
-        assert jax.typeof(ours) == jax.typeof(theirs.numpy())
-        a, b = (np.asarray(x).astype(float).ravel() for x in (ours, theirs.numpy()))
-        assert stats.ks_2samp(a, b).statistic < 0.02
-        for lag in (1, 5000):
-            assert abs(np.corrcoef(a[lag:], a[:-lag])[0, 1]) < 0.04
-
-
-@pytest.mark.slow
-def test_dropout_does_not_depend_on_how_the_batch_is_split():
-    drop = functools.partial(find_row("native_dropout"), p=0.5, train=True)
-    whole, _ = drop(ONES, draw=make_draw(0, 4))
-    np.testing.assert_array_equal(drop(ONES[3:], draw=make_draw(3, 1))[0], whole[3:])
-    np.testing.assert_array_equal(drop(ONES, train=False, draw=None)[0], ONES)
 
 
 @pytest.mark.slow

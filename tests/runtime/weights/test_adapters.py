@@ -202,6 +202,7 @@ def test_a_run_without_adapters_has_none_to_write(root, tmp_path) -> None:
         diamond.export(root / "run", tmp_path / "a.safetensors", adapter=True)
 
 
+@pytest.mark.slow
 def test_the_library_peft_reads_them(root, tmp_path) -> None:
     peft = pytest.importorskip("peft", reason="needs peft")
     transformers = pytest.importorskip("transformers", reason="needs transformers")

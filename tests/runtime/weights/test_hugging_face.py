@@ -92,6 +92,7 @@ def load(tmp_path, strategy="zero(stage = 3)", size=2, model="context = 24"):
 
 
 @pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.slow
 def test_logits_and_round_trip(tmp_path, name) -> None:
     theirs = make_folder(tmp_path / "theirs", name)
     scheme = load(tmp_path)
@@ -120,6 +121,7 @@ def test_logits_and_round_trip(tmp_path, name) -> None:
     ["tensor", "pipeline(microbatches = 2)", "sequence(method = all_to_all)"],
 )
 @pytest.mark.parametrize("name", ["llama 3.1", "qwen 3", "gpt-2", "mistral"])
+@pytest.mark.slow
 def test_cut_up_over_devices(tmp_path, name, strategy) -> None:
     """A step gives the weights of one device, and the certificate holds."""
     make_folder(tmp_path / "theirs", name)
