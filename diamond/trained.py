@@ -15,7 +15,8 @@ from flax import nnx
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.predict import predict_examples
 from diamond.runtime.inference.sample import sample_text
-from diamond.runtime.inference.sums import tabulate_run
+from diamond.runtime.inference.sums import MAIN_TABLE, read_findings
+from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.storage.files import to_local_path
 
 
@@ -30,7 +31,8 @@ def export(
     Args:
         out: The run directory.
         to: A `.safetensors` file. For a `transformer` or an imported model, this may
-            instead be a directory, in the format of `transformers` or timm.
+            instead be a directory, in the format of `transformers` or timm. A `.csv`
+            file gets the table of a model that learns by sums.
         adapter: Export only the LoRA weights trained by `train.adapt`. A directory is
             then written in the `peft` format.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. Defaults to the dtype of the run's
@@ -115,11 +117,12 @@ def predict(
     )
 
 
-def tabulate(out: str | Path) -> list[dict[str, Any]]:
+def tabulate(out: str | Path, table: str | None = None) -> list[dict[str, Any]]:
     """Returns the table that a run ends with if its model learns by sums.
 
     Args:
         out: The run directory.
+        table: The name of another table, such as `"covariance"`, `"fit"` or `"flow"`.
 
     Returns:
         A record for each row, as under `table` in the JSON of `diamondc run`.
@@ -132,7 +135,8 @@ def tabulate(out: str | Path) -> list[dict[str, Any]]:
         >>> diamond.tabulate("runs/study")[1]  # doctest: +SKIP
         {'column': 'age', 'coefficient': 0.52, 'standard_error': 0.08}
     """
-    return tabulate_run(to_local_path(out))
+    findings = read_findings(read_run(to_local_path(out)))
+    return findings.select(table) if table else findings.tables.get(MAIN_TABLE, [])
 
 
 def sample(

@@ -79,6 +79,7 @@ ROOMS = {
         "inference",
         "islands",
         "federation",
+        "reports",
         "cli",
     ),
 }

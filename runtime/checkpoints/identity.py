@@ -88,7 +88,7 @@ def describe_run(
         "optimizer": optimizer,
         "spanning": sorted(schedules),
         "mesh": {axis.name: axis.size for axis in scheme.mesh},
-        "versions": _read_versions(),
+        "versions": read_versions(),
     }
 
 
@@ -127,7 +127,7 @@ def describe_settings(scheme: Scheme, fingerprint: Fingerprint) -> dict[str, str
         f"train.{field.name}": str(getattr(scheme.train, field.name))
         for field in dataclasses.fields(scheme.train)
     }
-    versions = _read_versions()
+    versions = read_versions()
     del versions["python"]  # the compiled program does not depend on it
     return {
         **train,
@@ -393,6 +393,7 @@ def _find_run_length_schedules(call: Call) -> set[str]:
     return names
 
 
-def _read_versions() -> dict[str, str]:
+def read_versions() -> dict[str, str]:
+    """Returns the versions of Python and of the libraries, by name."""
     libraries = {name: metadata.version(name) for name in LIBRARIES}
     return {"python": platform.python_version(), **libraries}

@@ -69,6 +69,7 @@ class LazyGroup(click.Group):
         "plot",
         "predict",
         "replay",
+        "report",
         "revoke",
         "run",
         "sample",

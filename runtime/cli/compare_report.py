@@ -15,24 +15,37 @@ from diamond.dsl.diagnostics.wording import (
     format_si,
     format_table,
 )
+from diamond.dsl.emit import emit_scheme
+from diamond.runtime.checkpoints.identity import read_versions
 from diamond.runtime.cli.compare_training import Comparison, Row
 from diamond.runtime.cli.compare_variants import find_compared_axis, label_axis
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.intervals import CONFIDENCE, Interval
+from diamond.runtime.comparison.journal import open_result
 from diamond.runtime.comparison.measures import TUNING_SEED
 
 
 def print_report(
     comparison: Comparison, output_format: str, plot_path: Path | None
 ) -> None:
-    """Prints a comparison, and saves its chart if there is a path."""
+    """Prints a comparison, keeps it for `report`, and perhaps saves its chart."""
+    result = _summarize(comparison)
     if output_format == "json":
         print_json(_to_json(comparison))
     else:
-        click.echo("\n".join(_format_text(comparison)))
-    if plot_path:
-        _plot_times(comparison, plot_path)
+        tables = (format_table(result[name]) for name in ("totals", "ratios"))
+        paragraphs = [[result["title"]], *tables, result["notes"]]
+        click.echo("\n\n".join(map("\n".join, paragraphs)))
+    if comparison.journal:
+        open_result(comparison.journal, print_note).put(("result",), result)
+    bars, label, limits = result["chart"]
+    if plot_path and bars:
+        from diamond.runtime.monitoring.plot import plot_bars
+
+        plot_bars(bars, label, "s", plot_path, limits)
+    elif plot_path:
+        print_note(f"{plot_path} is not written, since every scheme diverged")
 
 
 def _to_json(comparison: Comparison) -> dict[str, Any]:
@@ -74,11 +87,11 @@ def _to_json(comparison: Comparison) -> dict[str, Any]:
     }
 
 
-def _format_text(comparison: Comparison) -> list[str]:
+def _summarize(comparison: Comparison) -> dict[str, Any]:
     rows = comparison.rows
     num_seeds = len(rows[0].measures.trials)
     title = f"to {_format_target(comparison.target)}, {format_count(num_seeds, 'seed')}"
-    lines = [title, "", *_format_totals(rows), "", *_format_ratios(rows), ""]
+    lines: list[str] = []
     for row in rows:
         lines += _describe_misses(row, comparison.target)
     if not any(trial.is_reached for row in rows for trial in row.measures.trials):
@@ -89,10 +102,19 @@ def _format_text(comparison: Comparison) -> list[str]:
         if num_seeds > 1
         else "one seed gives no intervals and no verdict: raise --seeds"
     )
-    return [*lines, *_describe_estimates(rows)]
+    schemes = (f"# {row.label}\n{emit_scheme(row.candidate.scheme)}" for row in rows)
+    return {
+        "title": title,
+        "totals": _format_totals(rows),
+        "ratios": _format_ratios(rows),
+        "notes": [*lines, *_describe_estimates(rows)],
+        "chart": _describe_chart(comparison),
+        "scheme": "\n".join(schemes),
+        "versions": read_versions(),
+    }
 
 
-def _format_totals(rows: list[Row]) -> list[str]:
+def _format_totals(rows: list[Row]) -> list[list[str]]:
     axes = [find_compared_axis(row.candidate.scheme) for row in rows]
     table = [["", "steps", f"sent over {label_axis(axes)}", "time", "cost"]]
     for row, axis in zip(rows, axes, strict=True):
@@ -112,10 +134,10 @@ def _format_totals(rows: list[Row]) -> list[str]:
             cells = [x if x in ("", "?") else f"> {x}" for x in cells]
         table.append([row.label, *cells])
     has_money = any(row.measures.money for row in rows)
-    return format_table([line if has_money else line[:-1] for line in table])
+    return [line if has_money else line[:-1] for line in table]
 
 
-def _format_ratios(rows: list[Row]) -> list[str]:
+def _format_ratios(rows: list[Row]) -> list[list[str]]:
     table = [["", "statistical efficiency", "hardware", "speed-up", "verdict"]]
     for row in rows:
         measures = row.measures
@@ -128,7 +150,7 @@ def _format_ratios(rows: list[Row]) -> list[str]:
                 "" if row is rows[0] else measures.verdict or "none",
             ]
         )
-    return format_table([line if len(rows) > 1 else line[:3] for line in table])
+    return [line if len(rows) > 1 else line[:3] for line in table]
 
 
 def _describe_misses(row: Row, target: Target) -> Iterator[str]:
@@ -185,9 +207,8 @@ def _describe_estimates(rows: list[Row]) -> Iterator[str]:
         yield f"times{subject} are estimated for {text}"
 
 
-def _plot_times(comparison: Comparison, path: Path) -> None:
-    from diamond.runtime.monitoring.plot import plot_bars
-
+def _describe_chart(comparison: Comparison) -> tuple[Any, str, Any]:
+    """Returns arguments of `plot_bars`, without bars if every scheme diverged."""
     bars, limits = {}, {}
     for row in comparison.rows:
         outcome, seconds = row.measures.outcome, row.measures.seconds
@@ -196,10 +217,8 @@ def _plot_times(comparison: Comparison, path: Path) -> None:
         if seconds and seconds.low is not None and seconds.high is not None:
             limits[name] = seconds.low, seconds.high
     if all(map(math.isnan, bars.values())):
-        print_note(f"{path} is not written, since every scheme diverged")
-        return
-    label = f"estimated time to {_format_target(comparison.target)}"
-    plot_bars(bars, label, "s", path, limits)
+        bars = {}
+    return bars, f"estimated time to {_format_target(comparison.target)}", limits
 
 
 def _format_target(target: Target) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli import options
-from diamond.runtime.cli.output import print_json
+from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plugin import plugins
 
 
@@ -26,7 +26,8 @@ from diamond.runtime.cli.plugin import plugins
     required=True,
     type=options.LocalPath(),
     metavar="FILE|DIR",
-    help="The .safetensors file to write, or a directory for transformers or timm.",
+    help="The .safetensors file to write, a directory for transformers or timm, or "
+    "a .csv file for the table of a model that learns by sums.",
 )
 @click.option(
     "--adapter",
@@ -53,7 +54,10 @@ def export(
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.inference.export import export_weights
 
-    step = export_weights(run, to, adapter=adapter, dtype=dtype)
+    def warn(text: str) -> None:
+        print_note(f"warning: {text}")
+
+    step = export_weights(run, to, adapter=adapter, dtype=dtype, warn=warn)
     if output_format == "json":
         print_json({"step": step, "file": str(to)})
     else:

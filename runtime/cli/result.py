@@ -1,16 +1,22 @@
 """Prints the result of a run, in the same form for every engine and command."""
 
 import dataclasses
+import os
+import shlex
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
 from diamond.runtime.cli.output import print_json, print_summary
+from diamond.runtime.reports.sections import Section, format_cell, format_section
 
 if TYPE_CHECKING:
+    from diamond.runtime.inference.sums import Findings
+    from diamond.runtime.inference.trained_run import TrainedRun
     from diamond.runtime.islands.result import IslandCounts
     from diamond.runtime.training.result import TrainingResult
 
@@ -23,7 +29,7 @@ def print_result(
     wire_bytes: Mapping[str, float],
     output_format: str,
     counts: "IslandCounts | None" = None,
-    table: list[dict[str, Any]] | None = None,
+    trained: "TrainedRun | None" = None,
 ) -> None:
     """Prints a summary or JSON to stdout.
 
@@ -33,16 +39,20 @@ def print_result(
         wire_bytes: The plan's bytes per step and device, by mesh axis.
         output_format: "text" or "json".
         counts: Those of a run with a coordinator. Otherwise they are null in JSON.
-        table: That of a model that learns by sums. By default, it is read from the run.
+        trained: A model that learns by sums. By default, it is read from the run.
     """
-    from diamond.runtime.inference.sums import has_table, tabulate_run
+    from diamond.runtime.inference.sums import MAIN_TABLE, has_table, read_findings
+    from diamond.runtime.inference.trained_run import read_run
 
     run_dir = result.checkpoint.parent.parent
-    if table is None:
-        table = tabulate_run(run_dir) if has_table(run_dir) else []
+    findings = (
+        read_findings(trained or read_run(run_dir)) if has_table(run_dir) else None
+    )
     if output_format == "json":
         data = {**_result_to_data(result), "wire_bytes_per_step": wire_bytes}
-        data |= {"table": table} if table else {}
+        if findings:
+            data["tables"] = tables = dict(findings.tables)
+            data |= {"table": tables.pop(MAIN_TABLE)} if MAIN_TABLE in tables else {}
         print_json(data | (counts._asdict() if counts else _NO_COUNTS))
         return
     rows = _summarize_result(result, wire_bytes)
@@ -53,10 +63,20 @@ def print_result(
     print_summary(name, rows)
     if result.schedule:
         click.echo("\n  ".join(["", *format_table(_tabulate_schedule(result))]))
-    if table:
-        header = [key.replace("_", " ") for key in table[0]]
-        cells = [list(map(_format_cell, record.values())) for record in table]
-        click.echo("\n  ".join(["", *format_table([header, *cells])]))
+    if findings:
+        _print_findings(findings, run_dir)
+
+
+def _print_findings(findings: "Findings", run_dir: Path) -> None:
+    from diamond.runtime.reports.study import describe_findings
+
+    sections = list(describe_findings(findings))
+    if findings.warnings:
+        sections.append(Section("Warning", notes=findings.warnings))
+    for section in sections:
+        click.echo("\n".join(["", *format_section(section)]))
+    path = shlex.quote(os.path.relpath(run_dir))
+    click.echo(f"\nFor a page with pictures: diamondc report {path} --to report.html")
 
 
 def _tabulate_schedule(result: "TrainingResult") -> list[list[str]]:
@@ -65,17 +85,9 @@ def _tabulate_schedule(result: "TrainingResult") -> list[list[str]]:
     rows = [["steps", "member", *(x.removeprefix(OPTIMIZER_PATH) for x in paths)]]
     for stage in result.schedule:
         steps = f"{stage['first_step']:,} to {stage['last_step']:,}"
-        numbers = (_format_cell(stage["numbers"].get(path)).strip() for path in paths)
+        numbers = (format_cell(stage["numbers"].get(path, "")) for path in paths)
         rows.append([steps, str(stage["member"]), *numbers])
     return rows
-
-
-def _format_cell(value: object) -> str:
-    """Aligns numbers by their sign, and keeps names from controlling the terminal."""
-    if isinstance(value, float):
-        return f"{value: .6g}"
-    text = "" if value is None else str(value)
-    return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
 
 
 def _result_to_data(result: "TrainingResult") -> dict[str, object]:

@@ -101,6 +101,7 @@ def run(
             from diamond.runtime.checkpoints import CheckpointReader
             from diamond.runtime.console.progress import NoProgress
             from diamond.runtime.console.progress_bar import open_progress
+            from diamond.runtime.inference.trained_run import TrainedRun
             from diamond.runtime.monitoring.tensorboard import (
                 tensorboard as open_tensorboard,
             )
@@ -134,13 +135,13 @@ def run(
                 policies=key_by_ledger(policy, policy_file),
                 profile=profile,
             )
-        table = None
-        if passes := session.passes:  # Orbax reads only if all processes do.
+        trained, run_dir = None, result.checkpoint.parent.parent
+        if session.passes:  # Orbax reads only if all processes do.
             reader = CheckpointReader(result.checkpoint.parent, peers=peers)
-            params = passes.read_params(read_weights(reader, result.steps))
-            table = passes.sums.tabulate(params)
+            tensors = read_weights(reader, result.steps)
+            trained = TrainedRun(run_dir, session.scheme, result.steps, tensors, False)
         if peers.rank != 0:
             return
-        metrics = RunDirectory(result.checkpoint.parent.parent).metrics
+        metrics = RunDirectory(run_dir).metrics
         wire_bytes = read_wire_bytes(session.plan, metrics)
-        print_result(scheme.name, result, wire_bytes, output_format, table=table)
+        print_result(scheme.name, result, wire_bytes, output_format, trained=trained)

@@ -119,6 +119,11 @@ class Journal:
                     self._values[tuple(key)] = value
 
 
+def open_result(journal: Path, note: Callable[[str], None]) -> Journal:
+    """Opens the file beside a journal of `compare` that has its tables for reports."""
+    return Journal([journal.with_name(f"{journal.name}.result")], note)
+
+
 def _check_header(path: Path, lines: list[bytes], command: str, way_out: str) -> None:
     line, *rest = lines
     # A kill may have torn even this line, but any JSON object starts like it.

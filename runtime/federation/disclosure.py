@@ -34,16 +34,21 @@ def describe_study(
         return "\n".join(lines)
     data, study = preview
     statistics = describe_statistics(scheme, data, has_digests=False)
+    return "\n".join([*lines, *_indent(list_disclosures(study, statistics))])
+
+
+def list_disclosures(study: Study, statistics: Sequence[str] = ()) -> list[str]:
+    """Lists what leaves a site. A coordinator knows only the kinds of `statistics`."""
     total = format_bytes(study.estimate_sent_bytes())
     sections = {
-        "once, and passed on to the other sites": statistics,
+        "once, and passed on to the other sites": statistics or _WITHOUT_PREVIEW[:1],
         f"in {study.num_steps:,} steps, about {total} with headers, or more if other "
         "sites have more classes or categories": _describe_rounds(study),
         "if this site is asked": _describe_requests(study),
     }
-    for title, section in sections.items():
-        lines += [f"  {title}:", *_indent(section, 2)]
-    return "\n".join(lines)
+    return [
+        x for title, part in sections.items() for x in (f"{title}:", *_indent(part))
+    ]
 
 
 def describe_model(listing: Listing, whereabouts: str) -> str:
@@ -106,5 +111,5 @@ def _describe_requests(study: Study) -> list[str]:
     ]
 
 
-def _indent(lines: Sequence[str], depth: int = 1) -> list[str]:
-    return [f"{'  ' * depth}{line}".rstrip() for line in lines]
+def _indent(lines: Sequence[str]) -> list[str]:
+    return [f"  {line}".rstrip() for line in lines]

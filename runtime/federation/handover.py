@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection
 
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.disclosure import list_disclosures
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.reception import Guest, Reception
@@ -37,7 +38,7 @@ class Handover:
         self._record = record = reception.record
         assert record.result is not None
         self._note = reception.note
-        self._models = ModelStore(study, run, reception.note)
+        self._models = ModelStore(study, run, reception.note, list_disclosures(study))
         self._step = get_model_step(record.result)
         finish = {key: record.result[key] for key in RESULT_KEYS}
         finish |= {"kind": protocol.FINISH, "history": record.find_history(self._step)}

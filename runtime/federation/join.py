@@ -21,7 +21,11 @@ from diamond.runtime.data.imported import Listing, check_pinned
 from diamond.runtime.data.limits import DataLimits
 from diamond.runtime.failures import SetupError, explain_out_of_memory
 from diamond.runtime.federation import farewell, model_transfer, protocol
-from diamond.runtime.federation.disclosure import describe_model, describe_study
+from diamond.runtime.federation.disclosure import (
+    describe_model,
+    describe_study,
+    list_disclosures,
+)
 from diamond.runtime.federation.guard import FinishedError, GuardedLink, require
 from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.model_store import ModelStore
@@ -40,6 +44,7 @@ from diamond.runtime.islands.messages import Layouts, Message
 from diamond.runtime.islands.roles import warm_up_island
 from diamond.runtime.islands.rounds.member import RoundMember
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.policy import describe_statistics
 from diamond.runtime.policy.daily_limit import collect_policies
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.metrics import MetricsLog
@@ -259,7 +264,9 @@ class _Site:
             note("waiting for the other sites to describe their data")
 
         study = setup.open_study(link, ask_consent)
-        self._models = ModelStore(study, self._run, note)
+        statistics = describe_statistics(scheme, study.session.data, has_digests=False)
+        disclosures = list_disclosures(study, statistics)
+        self._models = ModelStore(study, self._run, note, disclosures)
         self._models.recover()
         self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)
         saved_step = max(self._run.list_saved_steps(), default=0)

@@ -10,7 +10,7 @@ from diamond.runtime.failures import RunError
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import Array
 from diamond.runtime.islands.rounds.state_transfer import export_replica, import_replica
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
 from diamond.runtime.training.run_store import open_store
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
@@ -26,10 +26,15 @@ class ModelStore:
     """
 
     def __init__(
-        self, study: Study, run: RunDirectory, note: Callable[[str], None]
+        self,
+        study: Study,
+        run: RunDirectory,
+        note: Callable[[str], None],
+        disclosures: Sequence[str],
     ) -> None:
         self._study, self._program = study, study.island.program
         self._store = open_store(study.session, run, note)
+        self._store.meta[DISCLOSURES] = disclosures
         self._store.allow_non_finite_of(study.init())
         self.checkpoints = self._store.checkpoints
 

@@ -17,10 +17,14 @@ from diamond.dsl.vocabulary.groups import find_group
 from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
 from diamond.dsl.vocabulary.imported import get_folder
 from diamond.dsl.vocabulary.models import Transformer
+from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.data import format_1
+from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.inference import export_target, export_torch
 from diamond.runtime.inference.predict import open_predictor
+from diamond.runtime.inference.sums import has_table, read_findings
+from diamond.runtime.inference.table_files import write_table
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 from diamond.runtime.models.adapters import is_adapter_param, merge_adapters
 from diamond.runtime.tasks.built_in import find_experts
@@ -51,7 +55,12 @@ FILE_ENDINGS = (
 
 
 def export_weights(
-    run_dir: Path, to: Path, *, adapter: bool = False, dtype: str | None = None
+    run_dir: Path,
+    to: Path,
+    *,
+    adapter: bool = False,
+    dtype: str | None = None,
+    warn: LogFn = warn_user,
 ) -> int:
     """Exports the checkpoint that `read_run` selects.
 
@@ -65,6 +74,7 @@ def export_weights(
         adapter: Whether to export only the LoRA adapters and what else was trained.
             By default, they are merged into the base weights.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. None keeps the stored dtype.
+        warn: Is told what the reader of a table, as a `.csv` file, must know.
 
     Returns:
         The training step of the exported weights.
@@ -80,6 +90,19 @@ def export_weights(
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
     run = read_run(run_dir)
     scheme = run.scheme
+    if to.suffix.lower() == ".csv":
+        if adapter or dtype:
+            raise SetupError("`adapter` and `dtype` are not for a table: omit them")
+        findings = read_findings(run)
+        write_table(findings.select(), to, "export")
+        for warning in findings.warnings:
+            warn(warning)
+        return run.step
+    if to.suffix != SUFFIX and has_table(run_dir):
+        raise SetupError(
+            f"`{scheme.name}` learned by sums: write its table to a .csv file, or its "
+            f"arrays to a {SUFFIX} file"
+        )
     tensors, names = open_predictor(run).export()
     metadata = {"scheme": scheme.name, "step": str(run.step), **names}
     try:

@@ -120,19 +120,19 @@ def _list_columns(arrays: Arrays) -> dict[str, NDArray[Any]]:
 
 def _write_text(file: io.TextIOWrapper, columns: Arrays, delimiter: str) -> None:
     writer = csv.writer(file, delimiter=delimiter)
-    writer.writerow(map(_escape_formula, columns))
+    writer.writerow(map(escape_formula, columns))
     cells = [
-        map(_escape_formula, column) if column.dtype.kind == "U" else column
+        map(escape_formula, column) if column.dtype.kind == "U" else column
         for column in columns.values()
     ]
     writer.writerows(zip(*cells, strict=True))
 
 
-def _escape_formula(text: str) -> str:
+def escape_formula(text: str) -> str:
     """Puts an apostrophe before text that a spreadsheet would evaluate.
 
     Example:
-        >>> [_escape_formula(text) for text in ("=1+1", "-1", "-a", "a=b")]
+        >>> [escape_formula(text) for text in ("=1+1", "-1", "-a", "a=b")]
         ["'=1+1", '-1', "'-a", 'a=b']
     """
     return f"'{text}" if FORMULA.match(text) else text

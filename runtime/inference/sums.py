@@ -1,26 +1,51 @@
 """The result of a run that learned by sums: its table, predictions and arrays."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import numpy as np
 
+from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import Logistic, learns_by_sums
-from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
+from diamond.runtime.data.flow import read_flow
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    SetupError,
+    wrap_value_errors,
+)
 from diamond.runtime.inference.new_examples import NewExamples, Outputs
-from diamond.runtime.inference.trained_run import TrainedRun, read_run
+from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.sums.build import make_sums
 from diamond.runtime.sums.columns import COLUMNS, read_columns
-from diamond.runtime.sums.contract import Arrays
+from diamond.runtime.sums.contract import Arrays, Columns, Records
+from diamond.runtime.sums.passes import IS_DONE
 
 BATCH_SIZE = 8192
+MAIN_TABLE = "table"
+
+
+class Findings(NamedTuple):
+    """All that a run which learned by sums has to show."""
+
+    tables: dict[str, Records]  # by name, without empty ones
+    columns: Columns  # those of the coefficients
+    warnings: Sequence[str]
+
+    def select(self, name: str | None = None) -> Records:
+        """Returns a table, by default the main one, or raises `SetupError`."""
+        if (name := name or MAIN_TABLE) not in self.tables:
+            names = join_words(self.tables, "and") or "none"
+            raise SetupError(f"the run has no `{name}`: its tables are {names}")
+        return self.tables[name]
 
 
 class SumsPredictor:
@@ -28,8 +53,8 @@ class SumsPredictor:
 
     def __init__(self, run: TrainedRun) -> None:
         with wrap_value_errors():
-            self._columns = read_columns(run.read_preprocessing())
-            self.model = make_sums(run.scheme, self._columns)
+            self.columns = read_columns(run.read_preprocessing())
+            self.model = make_sums(run.scheme, self.columns)
         start, saved = self.model.init(run.scheme.train.seed), run.tensors
         if not isinstance(run.scheme.model, PluginSums):  # Format 2 stores fewer.
             saved = {**start, **saved}
@@ -48,7 +73,7 @@ class SumsPredictor:
             raise InvalidSchemeError(
                 "the model cannot predict: give `sums` a `predict`"
             )
-        width, batches = len(self._columns.features), []
+        width, batches = len(self.columns.features), []
         with jax.enable_x64(True), jax.default_device(jax.devices("cpu")[0]):
             predict = jax.jit(self.model.predict)
             for batch in examples.iter_batches(BATCH_SIZE):
@@ -67,7 +92,7 @@ class SumsPredictor:
         """Returns the model's arrays, and metadata that names their entries."""
         arrays = {k: np.asarray(x) for k, x in self.model.export(self.params).items()}
         keys = ("features", "classes", "categories")
-        names = {key: getattr(self._columns, key) for key in keys}
+        names = {key: getattr(self.columns, key) for key in keys}
         return arrays, {"columns": json.dumps(names)}
 
 
@@ -80,13 +105,31 @@ def has_table(run_dir: Path) -> bool:
         return False
 
 
-def tabulate_run(run_dir: Path) -> list[dict[str, Any]]:
-    """Returns the records of a run's table."""
-    run = read_run(run_dir)
+def read_findings(run: TrainedRun) -> Findings:
+    """Returns the tables of a run, or raises a `Failure` if it is of another kind."""
     if not learns_by_sums(run.scheme.model):
         raise InvalidSchemeError(
-            f"`{run.scheme.name}` has no table, since it did not learn by sums: use "
-            "`export` for its weights"
+            f"`{run.scheme.name}` has no table, since it did not learn by sums: "
+            "`export` its weights as .safetensors, or `report` it as .html"
         )
     fitted = SumsPredictor(run)
-    return fitted.model.tabulate(fitted.params)
+    params, flow = fitted.params, read_flow(run.directory)
+    tables = {MAIN_TABLE: fitted.model.tabulate(params), "flow": flow}
+    tables |= fitted.model.tabulate_more(params)
+    warnings = []
+    if not run.tensors[IS_DONE]:
+        warnings.append(
+            f"The fit has not converged by pass {run.step:,}, so its figures are not "
+            "final. Continue the run, with a larger `train.steps` if it has ended."
+        )
+    # The scheme is asked, since an older run has no flow.
+    if held_out := getattr(run.scheme.data, "held_out", None):
+        rows = f"The rows of {held_out!r}"
+        if not isinstance(held_out, str):
+            rows = f"About {100 * held_out:g}% of the rows"
+        warnings.append(
+            f"{rows} were held out, and are not in the fit. `held_out = 0.0` holds "
+            "out none."
+        )
+    tables["warnings"] = [{"warning": text} for text in warnings]
+    return Findings({k: x for k, x in tables.items() if x}, fitted.columns, warnings)

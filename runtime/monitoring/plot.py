@@ -138,10 +138,10 @@ def _plot_panels(
         }
         key = ", ".join(kind for kind, is_drawn in kinds.items() if is_drawn)
         subplots[0].set_ylabel(f"{metric} ({key})", parse_math=False)
-        _add_legend(figure, curves)
+        _label_curves(figure, curves)
 
 
-def _add_legend(figure: Figure, curves: Sequence[Curve]) -> None:
+def _label_curves(figure: Figure, curves: Sequence[Curve]) -> None:
     handles, labels = [], []
     for index, curve in enumerate(curves):
         colour, style = _choose_style(index)
@@ -151,6 +151,11 @@ def _add_legend(figure: Figure, curves: Sequence[Curve]) -> None:
     if any(curve.best_step is not None for curve in curves):
         handles.append(Line2D([], [], color="#555555", **BEST_MARK))
         labels.append("best checkpoint")
+    add_legend(figure, handles, labels)
+
+
+def add_legend(figure: Figure, handles: Sequence[Any], labels: Sequence[str]) -> None:
+    """Puts a legend above the figure, with the labels as they are."""
     # Matplotlib would omit a label that starts with `_`, and typeset one with `$`.
     legend = figure.legend(
         handles, ["run"] * len(handles), loc="outside upper left", ncols=4

@@ -42,6 +42,8 @@ LEDGER_FILE = "sent.json"
 INPUTS_FILE = "inputs.json"
 # A sweep keeps its journal beside the run directories of its numbered trials.
 JOURNAL_FILE, TRIAL_PREFIX = "journal.jsonl", "trial-"
+# In a checkpoint's metadata: lines that say what leaves a site, for reports.
+DISCLOSURES = "leaves_a_site"
 MAX_INPUTS_BYTES = 256 * 2**20
 MAX_MANIFEST_BYTES = 2**26
 # Recent checkpoints to retain. The older one is a fallback if the newest is corrupt.

@@ -14,7 +14,7 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.vary import Choice, Domain
 from diamond.runtime.monitoring.plot import BEST_MARK, COLOURS, open_figure
 from diamond.runtime.sweeps.report import name_paths
-from diamond.runtime.sweeps.search import Search
+from diamond.runtime.sweeps.standings import Standings
 
 NUM_COLUMNS = 3
 GREY = "#999999"
@@ -27,9 +27,9 @@ MARKS: dict[str, dict[str, Any]] = {
 }
 
 
-def plot_search(search: Search, path: Path) -> None:
+def plot_search(search: Standings, path: Path) -> None:
     """Saves the picture of a search in which a trial has a value."""
-    domains = search.subject.domains
+    domains = search.domains
     num_panels = 1 + len(domains)
     num_rows = math.ceil(num_panels / NUM_COLUMNS)
     shape = num_rows, math.ceil(num_panels / num_rows)
@@ -49,7 +49,7 @@ def plot_search(search: Search, path: Path) -> None:
             )
 
 
-def _draw_curves(ax: Axes, search: Search) -> None:
+def _draw_curves(ax: Axes, search: Standings) -> None:
     for trial in search.trials:
         points = {**trial.points, trial.step: trial.value}
         pairs = [pair for pair in sorted(points.items()) if pair[1] is not None]
@@ -69,7 +69,7 @@ def _draw_curves(ax: Axes, search: Search) -> None:
             ax.set_ylim(least - (most - least) / 20, most + (most - least) / 10)
 
 
-def _draw_values(ax: Axes, search: Search, domain: Domain) -> None:
+def _draw_values(ax: Axes, search: Standings, domain: Domain) -> None:
     top = ax.get_ylim()[1]
 
     def place(text: str) -> float:

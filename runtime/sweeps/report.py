@@ -9,6 +9,7 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import format_count, format_seconds, format_table
 from diamond.dsl.vocabulary.vary import Range
 from diamond.runtime.sweeps.search import Search
+from diamond.runtime.sweeps.standings import Standings
 from diamond.runtime.sweeps.trial import Trial
 
 MAX_ROWS = 10
@@ -52,14 +53,7 @@ def describe_search(
     title = f"{search.name}: {trials} in {format_seconds(search.seconds)}"
     if not search.trials:
         return title
-    paths = [domain.path for domain in search.subject.domains]
-    rows = [["trial", search.metric, *name_paths(paths), "step", "status"]]
-    for trial in sorted(search.trials, key=search.rank)[:MAX_ROWS]:
-        value = "-" if trial.value is None else f"{trial.value:.4g}"
-        status = ": ".join(filter(None, (trial.status, trial.reason)))
-        values = (trial.values[path] for path in paths)
-        rows.append([str(trial.number), value, *values, f"{trial.step:,}", status])
-    lines = format_table(rows)
+    lines = format_table(tabulate_trials(search)[: 1 + MAX_ROWS])
     if (hidden := len(search.trials) - MAX_ROWS) > 0:
         lines.append(f"and {hidden} more, which --format json lists")
 
@@ -67,7 +61,7 @@ def describe_search(
     if best := search.best:
         notes.append(["best", format_command(search, best, plugins)])
         notes.append(["its model", str(search.find_run(best))])
-        notes += [["note", text] for text in _describe_edges(search, best)]
+        notes += [["note", text] for text in describe_edges(search, best)]
     if last := next((t for t in search.trials if t.status == "paused"), None):
         way_out = last.reason or "raise --for"
         notes.append(["paused", f"{search.find_run(last)}: {way_out} to go on"])
@@ -77,9 +71,22 @@ def describe_search(
     return "\n".join(map(str.rstrip, [f"{title} ({parts})", *body])).rstrip()
 
 
-def _describe_edges(search: Search, best: Trial) -> list[str]:
+def tabulate_trials(search: Standings) -> list[list[str]]:
+    """Returns a header and a row for each trial, from the best on."""
+    paths = [domain.path for domain in search.domains]
+    rows = [["trial", search.metric, *name_paths(paths), "step", "status"]]
+    for trial in sorted(search.trials, key=search.rank):
+        value = "-" if trial.value is None else f"{trial.value:.4g}"
+        status = ": ".join(filter(None, (trial.status, trial.reason)))
+        values = (trial.values[path] for path in paths)
+        rows.append([str(trial.number), value, *values, f"{trial.step:,}", status])
+    return rows
+
+
+def describe_edges(search: Standings, best: Trial) -> list[str]:
+    """Says which of the best values may lie beyond their ranges."""
     texts = []
-    for domain in search.subject.domains:
+    for domain in search.domains:
         if isinstance(domain, Range) and len(search.trials) > MAX_ROWS:
             value = float(best.values[domain.path].split()[0])
             is_low = value <= domain.locate(MARGIN) and domain.low != 0

@@ -36,7 +36,8 @@ from diamond.runtime.policy.daily_limit import check_varied
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.storage.run_layout import JOURNAL_FILE, TRIAL_PREFIX, RunDirectory
 from diamond.runtime.sweeps.programs import Programs
-from diamond.runtime.sweeps.trial import Trial, read_trial
+from diamond.runtime.sweeps.standings import SEARCH_KEY, Standings
+from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.session import open_session
 
@@ -107,21 +108,19 @@ class Options(NamedTuple):
     data: Dataset | None = None
 
 
-class Search:
+class Search(Standings):
     """Opens a scheme as it is written, which shows most reasons why it cannot train.
 
     Attributes:
-        trials: In their order. Only the last may be paused.
         history: The best signed value, after so many seconds of training.
     """
 
     def __init__(self, subject: Subject, options: Options, note: LogFn) -> None:
         scheme, _, source_map = subject.start
-        self.subject, self.options, self.name = subject, options, scheme.name
+        self.subject, self.options = subject, options
         criterion = options.criterion or scheme.train.keep or Best()
-        self.metric = criterion.metric
-        self.sign = 1 if is_lower_better(criterion) else -1
-        self.trials: list[Trial] = []
+        sign = 1 if is_lower_better(criterion) else -1
+        super().__init__(scheme.name, criterion.metric, sign, subject.domains)
         self.history: list[tuple[float, float]] = []
         self._note = note
         self._proposer = _make_proposer(subject.domains, self.sign, scheme)
@@ -153,14 +152,11 @@ class Search:
             command="sweep",
             way_out="name another directory with --out",
         )
-        paths = {domain.path for domain in self.subject.domains}
-        while trial := read_trial(
-            self._journal.get(("trial", len(self.trials) + 1)), paths
-        ):
-            self.trials.append(trial)
-            if trial.status == "paused":
-                break
-            if self._proposer:
+        if self._journal.get(SEARCH_KEY) is None:
+            self._journal.put(SEARCH_KEY, self.describe(self.subject.start.scheme))
+        self.read_trials(self._journal)
+        for trial in self.trials:
+            if self._proposer and trial.status != "paused":
                 self._proposer.add(trial, self._find_length(trial))
         with contextlib.suppress(TypeError, ValueError):
             pairs = self._journal.get(("history",))
@@ -171,17 +167,6 @@ class Search:
     def seconds(self) -> float:
         """The time that all trials have taken."""
         return sum(trial.seconds for trial in self.trials)
-
-    @property
-    def best(self) -> Trial | None:
-        """The best of the finished trials."""
-        finished = [trial for trial in self.trials if trial.status == "finished"]
-        return min(finished, key=self.rank, default=None)
-
-    def rank(self, trial: Trial) -> tuple[bool, float]:
-        """Returns a key by which better trials sort first."""
-        value = math.inf if trial.value is None else self.sign * trial.value
-        return trial.status != "finished", value
 
     def find_run(self, trial: Trial) -> Path:
         """Returns the run directory of a trial."""

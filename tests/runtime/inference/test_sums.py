@@ -70,10 +70,11 @@ def test_logistic(tmp_path, capsys, sites):
     assert [i for i, row in enumerate(table) if row["standard_error"] is None] == [4]
 
     print_result("study", result, {}, "text")
-    header, _, first, _, odd, *_ = capsys.readouterr().out.split("\n\n")[1].splitlines()
-    assert header.split() == ["class", "column", "coefficient", "standard", "error"]
-    assert first.split()[:3] == ["yes", "007", f"{expected[1]:.6g}"]
-    assert odd.split()[1] == r"a\x1b[2Jb"
+    text = capsys.readouterr().out.partition("Regression of sick = yes\n")[2]
+    header, _, first, _, odd, *_ = text.splitlines()
+    assert header.split()[:4] == ["column", "coefficient", "standard", "error"]
+    assert first.split()[:2] == ["007", f"{expected[1]:.6g}"]
+    assert odd.split()[0] == r"a\x1b[2Jb"
 
     predicted = diamond.predict(tmp_path / "run", tmp_path / "rows.parquet")
     probabilities = judge.predict_proba(DESIGN - shift)

@@ -1,0 +1,87 @@
+"""`diamondc report`: writes a run, a sweep or a comparison as a page or a table."""
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.output import print_note
+from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.failures import SetupError, wrap_os_errors
+from diamond.runtime.storage.run_layout import JOURNAL_FILE
+
+
+@click.command(
+    epilog=options.format_examples(
+        "diamondc report runs/study --to study.html",
+        "diamondc report runs/study --to coefficients.csv",
+        "diamondc report runs/study --table covariance --to covariance.csv",
+        "diamondc report runs/sweeps/digits-1f3a9c --to sweep.html",
+        "diamondc report runs/compare.jsonl --to comparison.html",
+    )
+)
+@click.argument("run", type=options.LocalPath())
+@click.option(
+    "--to",
+    required=True,
+    type=options.LocalPath(dir_okay=False),
+    metavar="FILE",
+    help="The file to write: .html for a page, or .csv for one table.",
+)
+@click.option(
+    "--table",
+    metavar="NAME",
+    help="For .csv: a table other than the coefficients, such as covariance, fit, "
+    "flow, description or survival.",
+)
+@plugins
+def report(run: Path, to: Path, table: str | None) -> None:
+    """Write the results of a run as a page or a table.
+
+    RUN is the directory of a run or of a sweep, finished or not, or the journal of
+    `compare --to`. The data is not needed. The page is one file without scripts, and
+    requires `pip install 'diamondc[statistics]'`.
+    """
+    if to.suffix.lower() == ".csv":
+        from diamond.runtime.inference.sums import read_findings
+        from diamond.runtime.inference.table_files import write_table
+        from diamond.runtime.inference.trained_run import read_run
+
+        findings = read_findings(read_run(run))
+        write_table(findings.select(table), to, "report")
+        warnings = findings.warnings
+    elif table is not None:
+        raise click.UsageError("--table needs a file that ends in .csv")
+    elif to.suffix.lower() in (".html", ".htm"):
+        warnings = _write_page(run, to)
+    else:
+        raise click.UsageError("--to must end in .html or .csv")
+    for warning in warnings:
+        print_note(f"warning: {warning}")
+    click.echo(f"wrote {to}")
+
+
+def _write_page(source: Path, to: Path) -> Sequence[str]:
+    """Writes the page of whatever `source` is, and returns its warnings."""
+    if not (find_spec("jinja2") and find_spec("matplotlib")):
+        raise SetupError(
+            "a page requires jinja2 and matplotlib: install them with "
+            "`pip install 'diamondc[statistics]'`"
+        )
+    from diamond.runtime.reports.page import write_page
+    from diamond.runtime.reports.run import report_run
+    from diamond.runtime.reports.trials import report_comparison, report_sweep
+
+    with wrap_os_errors(f"{source} cannot be read"):
+        if source.is_file():
+            content = report_comparison(source)
+        elif (source / JOURNAL_FILE).exists():
+            content = report_sweep(source)
+        elif sweeps := sorted(str(x.parent) for x in source.glob(f"*/{JOURNAL_FILE}")):
+            raise SetupError(f"name one of the sweeps in {source}: {', '.join(sweeps)}")
+        else:
+            content = report_run(source)
+    write_page(content, to)
+    return content.warnings

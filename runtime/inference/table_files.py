@@ -1,0 +1,24 @@
+"""Writes a table of a run that learned by sums as CSV, for `report` and `export`."""
+
+import csv
+import io
+from pathlib import Path
+
+from diamond.runtime.failures import wrap_os_errors
+from diamond.runtime.inference.prediction_files import escape_formula
+from diamond.runtime.storage.outputs import check_replaceable
+from diamond.runtime.sums.contract import Records
+
+
+def write_table(records: Records, path: Path, command: str) -> None:
+    """Writes all digits of numbers, and quotes text. Replaces only such a table."""
+    keys, text = list(records[0]), io.StringIO()
+    csv.writer(text, quoting=csv.QUOTE_NONNUMERIC).writerows(
+        [escape_formula(cell) if isinstance(cell, str) else cell for cell in row]
+        for row in [keys, *(map(record.get, keys) for record in records)]
+    )
+    data = text.getvalue().encode(errors="backslashreplace")
+    header = data[: data.index(b"\n")]
+    check_replaceable(path, command, lambda _: path.read_bytes().startswith(header))
+    with wrap_os_errors(f"{path} cannot be written"):
+        path.write_bytes(data)

@@ -1,0 +1,99 @@
+"""The pictures of a study. A terminal shows none, so matplotlib is imported late."""
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from diamond.dsl.diagnostics.wording import shorten
+from diamond.runtime.reports.sections import format_cell
+from diamond.runtime.sums.contract import Records
+
+MAX_ESTIMATES = 100
+RATIO_LIMITS = 1e-6, 1e6  # An interval beyond these runs off the axis.
+
+
+class Estimate(NamedTuple):
+    """A line of a forest plot."""
+
+    label: str
+    text: str
+    value: float | None
+    low: float | None
+    high: float | None
+
+
+def plot_forest(
+    estimates: Sequence[Estimate], heading: str, is_ratio: bool, path: Path
+) -> None:
+    """Saves a forest plot, unless it would have no interval or too many lines."""
+    from matplotlib.ticker import LogLocator
+
+    from diamond.runtime.monitoring.plot import COLOURS, open_figure
+
+    if len(estimates) > MAX_ESTIMATES or all(x.low is None for x in estimates):
+        return
+    labels, texts, *numbers = zip(*estimates, strict=True)
+    values, lows, highs = ends = np.array(numbers, float)
+    lines = range(len(estimates))
+    with open_figure(path, 8, 0.8 + 0.27 * len(lines)) as figure:
+        ax = figure.subplots()
+        if is_ratio:
+            shown = np.append(ends[np.isfinite(ends)], 1).clip(*RATIO_LIMITS)
+            span = shown.max() / shown.min()
+            limits = shown.min() / span**0.05, shown.max() * span**0.05
+            ax.set(xscale="log", xlim=limits)
+            subs = (
+                (1,) if span > 300 else (1, 2, 5) if span > 8 else (1, 1.5, 2, 3, 5, 7)
+            )
+            ax.xaxis.set_major_locator(LogLocator(subs=subs, numticks=7))
+            ax.xaxis.set_major_formatter("{x:g}")
+            ax.minorticks_off()
+        ax.axvline(1 if is_ratio else 0, color="#555555", linewidth=0.8)
+        ax.hlines(lines, lows, highs, color=COLOURS[0])
+        fills = ["white" if math.isnan(low) else COLOURS[0] for low in lows]
+        ax.scatter(values, lines, c=fills, marker="s", edgecolors=COLOURS[0], zorder=3)
+        ax.set_yticks(lines, [shorten(x, 44) for x in labels], parse_math=False)
+        ax.secondary_yaxis("right").set_yticks(lines, texts)
+        ax.set_ylim(len(lines) - 0.5, -0.5)
+        ax.set_xlabel(heading + ", on a log scale" * is_ratio)
+        ax.grid(visible=False, axis="y")
+
+
+def plot_survival(
+    curves: Mapping[str, Records], times: Sequence[float], time_name: str, path: Path
+) -> None:
+    """Saves survival curves with their bands, above the numbers at risk at `times`."""
+    from diamond.runtime.monitoring.plot import (
+        COLOURS,
+        LINE_STYLES,
+        add_legend,
+        open_figure,
+    )
+
+    heights = 3.2, 0.25 * len(curves)
+    labels = [shorten(name, 24) for name in curves]
+    with open_figure(path, 8, sum(heights) + 1.1) as figure:
+        ax, below = figure.subplots(2, sharex=True, height_ratios=heights)
+        for index, rows in enumerate(curves.values()):
+            keys = "time", "survival", "lower", "upper"
+            points = [[0, 1, 1, 1], *([row[key] for key in keys] for row in rows)]
+            x, survival, lower, upper = np.array(points, float).T
+            colour: dict[str, Any] = {"color": COLOURS[index % len(COLOURS)]}
+            dashes = LINE_STYLES[index % len(LINE_STYLES)]  # for print in grey
+            ax.step(x, survival, where="post", linestyle=dashes, **colour)
+            ax.fill_between(x, lower, upper, step="post", alpha=0.15, lw=0, **colour)
+            for row in (row for row in rows if row["time"] in times):
+                count = format_cell(row["at_risk"])
+                below.text(row["time"], index, count, ha="center", va="center")
+        ax.set(xticks=times, ylim=(0, 1.02), ylabel="survival (95% CI)")
+        ax.set_xlabel(time_name, parse_math=False)
+        ax.tick_params(labelbottom=True)
+        add_legend(figure, ax.lines, labels)
+        below.set_title("number at risk", loc="left", fontsize=10)
+        below.set_yticks(range(len(curves)), labels, parse_math=False)
+        below.set(ylim=(len(curves) - 0.5, -0.5), frame_on=False)
+        below.tick_params(length=0, labelbottom=False, pad=12)
+        below.grid(visible=False)

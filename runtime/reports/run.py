@@ -1,0 +1,125 @@
+"""The report of a run directory. Only named fields get into it, and never a key."""
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.runtime.checkpoints.manifest import read_manifest
+from diamond.runtime.data.flow import read_flow
+from diamond.runtime.failures import Failure, SetupError
+from diamond.runtime.federation.record import read_record, read_site_file
+from diamond.runtime.inference.sums import has_table, read_findings
+from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.monitoring.curves import read_curve
+from diamond.runtime.monitoring.plot import plot_runs
+from diamond.runtime.monitoring.status import RunStatus, read_status
+from diamond.runtime.reports.sections import Report, Section, format_records
+from diamond.runtime.reports.study import describe_findings, describe_flow
+from diamond.runtime.storage.event_log import iter_events
+from diamond.runtime.storage.run_layout import (
+    DISCLOSURES,
+    RunDirectory,
+    format_step_name,
+)
+from diamond.runtime.training.metrics import Record, read_records
+
+
+def report_run(run_dir: Path) -> Report:
+    """Reports as much as a run has stored so far, and warns of what is missing."""
+    status, run = read_status(run_dir), RunDirectory(run_dir)
+    served, steps = read_record(run_dir), run.list_saved_steps()
+    warnings: list[str] = []
+    sections: list[Section] = []
+    if not status.state.startswith("finished"):
+        warnings.append(
+            f"This run has not finished: {status.state} at step {status.step:,}."
+        )
+    # A coordinator has a checkpoint only at the end.
+    meta = {"scheme": served.scheme, **served.meta}
+    try:
+        if steps:
+            meta = read_manifest(run.checkpoints / format_step_name(steps[-1])).meta
+        if has_table(run_dir):
+            findings = read_findings(read_run(run_dir))
+            warnings += findings.warnings
+            sections += describe_findings(findings)
+        elif flow := read_flow(run_dir):
+            sections.append(describe_flow(flow))
+    except Failure as error:
+        warnings.append(f"The model's results are missing: {error}")
+    records = read_records(run.metrics)
+    for record in records:
+        if "changed" in record:
+            warnings.append(f"Settings changed after step {record['step']:,}.")
+    sections += _describe_training(run_dir, status, records)
+    sections += _describe_bytes(run_dir, status, records, bool(served.scheme))
+    if lines := meta.get(DISCLOSURES):
+        note = "As planned before the first step. Names are those of all sites."
+        sections.append(Section("What left each site", (), [note], "\n".join(lines)))
+    return Report(status.scheme, warnings, [*sections, *describe_origin(meta)])
+
+
+def describe_origin(meta: dict[str, Any]) -> Iterator[Section]:
+    """Yields the `scheme` and the `versions` that were stored."""
+    text = meta.get("scheme", "")
+    yield Section("Scheme", notes=[] if text else ["None is stored yet."], text=text)
+    if versions := meta.get("versions"):
+        listing = ", ".join(map(" ".join, versions.items()))
+        yield Section("Versions that ran", notes=[listing])
+
+
+def _describe_training(
+    run_dir: Path, status: RunStatus, records: list[Record]
+) -> Iterator[Section]:
+    summary = {"state": status.state, "steps": status.step, "loss": status.loss}
+    summary["members_lost"] = sum(x.times_lost for x in status.members) or None
+
+    def plot(metric: str, path: Path) -> None:
+        with contextlib.suppress(SetupError):  # Nothing is logged yet.
+            if len({point.value for point in read_curve(run_dir, metric).points}) > 1:
+                plot_runs([run_dir], path, metric=metric)
+
+    yield Section("Training", format_records([summary]), draw=partial(plot, "loss"))
+    if status.evaluation:
+        sites = [x for x in records if "evaluation" in x][-1].get("sites", [])
+        parts = {f"site {i}": x for i, x in enumerate(sites)}
+        parts = {"all": status.evaluation} | parts
+        table = format_records([{"": name} | x for name, x in parts.items()])
+        metric = next((name for name in status.evaluation if name != "loss"), "")
+        title = f"Held-out metrics at step {status.evaluated_step:,}"
+        yield Section(title, table, draw=partial(plot, metric))
+
+
+def _describe_bytes(
+    run_dir: Path, status: RunStatus, records: list[Record], is_coordinator: bool
+) -> Iterator[Section]:
+    logged = [{}, *(x["sent_bytes"] for x in records if "sent_bytes" in x)][-1]
+    sent = Counter[str]()
+    if (site := read_site_file(run_dir)).run:
+        sent["this site"] = site.bytes
+        note = "Measured at this site: all messages, with estimated network headers."
+    elif is_coordinator and status.members:
+        sent.update({f"site {member.rank}": 0 for member in status.members})
+        with contextlib.suppress(FileNotFoundError):
+            for event in iter_events(run_dir, ["heard"]):
+                sent[f"site {event['member'] % len(sent)}"] += event["num_bytes"]
+        note = (
+            "Measured at the coordinator: the arrays that it received in training. A "
+            "site's own report also counts headers, summaries and the final model."
+        )
+    elif status.members:
+        sent.update({f"a member of {axis}": size for axis, size in logged.items()})
+        note = "Measured: the arrays that the coordinator received, as a mean."
+    else:
+        sent.update({f"each device, over {axis}": x for axis, x in logged.items()})
+        note = (
+            "Planned, not measured: the messages that the plan has for the steps "
+            "taken, without headers, evaluations and what XLA's partitioner adds."
+        )
+    if sent.total():
+        rows = ([name, format_bytes(x), f"{x:,.0f}"] for name, x in sent.items())
+        yield Section("Bytes sent", [["sender", "sent", "in bytes"], *rows], [note])

@@ -1,0 +1,153 @@
+"""Lays out the tables of a model that learns by sums as a journal prints them."""
+
+import math
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from diamond.runtime.inference.sums import MAIN_TABLE, Findings
+from diamond.runtime.reports.pictures import Estimate, plot_forest, plot_survival
+from diamond.runtime.reports.sections import (
+    UNKNOWN,
+    Section,
+    format_cell,
+    format_records,
+)
+from diamond.runtime.sums.contract import Records
+
+INTERCEPT = "(intercept)"
+MAX_TIMES = 8  # of a survival curve, in its table and under its picture
+REGRESSION_KEYS = {
+    *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
+    *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
+}
+TITLES = {"log_rank": "Log-rank test"}
+
+
+def describe_findings(findings: Findings) -> Iterator[Section]:
+    """Yields the sections in the order of a paper, except for the covariance."""
+    tables = dict(findings.tables)
+    main, notes = tables.pop(MAIN_TABLE, []), tables.pop("notes", [])
+    is_repeated = main in tables.values()
+    if flow := tables.pop("flow", []):
+        yield describe_flow(flow)
+    if description := tables.pop("description", []):
+        yield _describe_cohort(description)
+    if main and {"column", "coefficient"} <= main[0].keys() <= REGRESSION_KEYS:
+        for name, rows in _group(main, "class").items():
+            yield _describe_coefficients(rows, name, findings)
+    elif main and not is_repeated:
+        yield Section("Result", format_records(main))
+    for name, records in tables.items():
+        if name == "survival":
+            yield _describe_survival(records, findings.columns.target)
+        elif name not in ("covariance", "warnings"):
+            title = TITLES.get(name, name.capitalize())
+            yield Section(title, format_records(records))
+    if notes:
+        yield Section("Notes", notes=[format_cell(row["note"]) for row in notes])
+
+
+def _group(records: Records, key: str) -> dict[Any, Records]:
+    groups: dict[Any, Records] = {}
+    for record in records:
+        groups.setdefault(record.get(key), []).append(record)
+    return groups
+
+
+def _name_group(group: str | None) -> str:
+    return "all" if group is None else format_cell(group)
+
+
+def describe_flow(flow: Records) -> Section:
+    """Returns each site's counts, and those totals of which no part is withheld."""
+    counts = {key: [row[key] for row in flow] for key in flow[0] if key != "site"}
+    totals = {key: None if None in x else sum(x) for key, x in counts.items()}
+    table = format_records([*flow, {"site": "all", **totals}] if flow[1:] else flow)
+    is_partial = any(UNKNOWN in row for row in table) or None in counts["read"]
+    note = "Counts that are not shown were withheld, or are not known here."
+    return Section("Flow of rows", table, [note] if is_partial else [])
+
+
+def _describe_cohort(records: Records) -> Section:
+    groups = _group(records, "group")
+    lines: dict[str, dict[Any, str]] = {}
+    for row in records:
+        label, cell = "rows, n", format_cell(row["rows"])
+        if row["level"] is not None:
+            label = f"{row['column']}: {row['level']}, n (%)"
+            cell += "" if row["share"] is None else f" ({100 * row['share']:.1f})"
+        elif row["column"] is not None:
+            label, spread = f"{row['column']}, mean (SD)", row["standard_deviation"]
+            cell = "{} ({})".format(*_round_alike([row["mean"], spread], spread, 1))
+        lines.setdefault(label, {})[row["group"]] = cell
+    table = [["", *map(_name_group, groups)]]
+    for label, cells in lines.items():
+        table.append([format_cell(label), *(cells.get(x, UNKNOWN) for x in groups)])
+    return Section("Characteristics of the cohort", table)
+
+
+def _round_alike(values: list[Any], spread: float | None, decimals: int) -> list[str]:
+    """Formats numbers with `decimals`, or more to resolve two digits of `spread`."""
+    if spread:
+        decimals = max(decimals, 1 - math.floor(math.log10(spread)))
+
+    def format_value(x: float) -> str:
+        is_extreme = abs(x) >= 1e6 or 0 < abs(x) < max(10.0**-decimals, 1e-5)
+        return f"{x:.3g}" if is_extreme else f"{x:.{min(decimals, 8)}f}"
+
+    return [UNKNOWN if x is None else format_value(x) for x in values]
+
+
+def _format_interval(value: float | None, low: float | None, high: float | None) -> str:
+    if low is None or high is None:
+        return UNKNOWN if value is None else f"{value:.4g}"
+    return "{} ({} to {})".format(*_round_alike([value, low, high], high - low, 2))
+
+
+def _format_p_value(p: float | None) -> str:
+    return UNKNOWN if p is None else "<0.001" if p < 0.001 else f"{p:.3f}"
+
+
+def _describe_coefficients(
+    rows: Records, class_name: str | None, findings: Findings
+) -> Section:
+    ratio = next((key for key in rows[0] if key.endswith("_ratio")), None)
+    keys = ["coefficient", "lower", "upper"]
+    keys = [ratio, "ratio_lower", "ratio_upper"] if ratio else keys
+    categories = findings.columns.categories.items()
+    references = {f"{name}={levels[0]}" for name, levels in categories if levels}
+    has_errors = any(row.get("standard_error") for row in rows)
+    heading = (ratio or "estimate").replace("_", " ") + " (95% CI)" * has_errors
+    table, estimates = [["column", "coefficient", "standard error", heading, "p"]], []
+    for row in rows:
+        name, error = row["column"], row.get("standard_error")
+        values = [row.get(key) for key in keys]
+        numbers = [format_cell(row["coefficient"]), format_cell(error)]
+        text, p_value = _format_interval(*values), _format_p_value(row.get("p_value"))
+        if has_errors and not row["coefficient"] and error is None:
+            numbers, p_value, text = ["", ""], "", "reference"
+            if name not in references:
+                text, values = "not estimated", [None] * 3
+        if name != INTERCEPT:
+            estimates.append(Estimate(format_cell(name), text, *values))
+        elif ratio:  # Its exponential is an odds or a rate, and no ratio.
+            text = ""
+        table.append([format_cell(name), *numbers, text, p_value])
+    outcome = " = ".join(filter(None, [findings.columns.target, class_name]))
+    draw = partial(plot_forest, estimates, heading, bool(ratio))
+    return Section(f"Regression of {format_cell(outcome)}", table, draw=draw)
+
+
+def _describe_survival(records: Records, time_name: str) -> Section:
+    curves = {_name_group(k): rows for k, rows in _group(records, "group").items()}
+    times = sorted({row["time"] for row in records})
+    times = times[:: math.ceil(len(times) / MAX_TIMES)]
+    time_name = format_cell(time_name)
+    table = [["group", time_name, "at risk", "survival (95% CI)"]]
+    for name, rows in curves.items():
+        for row in (row for row in rows if row["time"] in times):
+            text = _format_interval(row["survival"], row["lower"], row["upper"])
+            table.append([name, *map(format_cell, (row["time"], row["at_risk"])), text])
+    draw = partial(plot_survival, curves, times, time_name)
+    return Section("Survival", table, draw=draw)

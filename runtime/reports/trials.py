@@ -1,0 +1,49 @@
+"""The reports of a sweep, and of a comparison that trained to a target."""
+
+import contextlib
+from functools import partial
+from pathlib import Path
+
+from diamond.runtime.comparison.journal import open_result
+from diamond.runtime.failures import SetupError
+from diamond.runtime.monitoring.plot import plot_bars
+from diamond.runtime.reports.run import describe_origin
+from diamond.runtime.reports.sections import Report, Section
+from diamond.runtime.sweeps.chart import plot_search
+from diamond.runtime.sweeps.report import describe_edges, tabulate_trials
+from diamond.runtime.sweeps.standings import read_standings
+
+
+def report_sweep(directory: Path) -> Report:
+    """Reports all trials of one scheme's search, which may still go on."""
+    search, meta = read_standings(directory)
+    paused = (trial.number for trial in search.trials if trial.status == "paused")
+    warnings = [f"Trial {number} has not finished." for number in paused]
+    if not search.sign:
+        warnings.append("This sweep has not stored its metric, so trials are unranked.")
+    has_values = any(trial.value is not None for trial in search.trials)
+    trials = Section(
+        f"Trials and their held-out {search.metric}",
+        tabulate_trials(search),
+        describe_edges(search, search.best) if search.best else [],
+        draw=partial(plot_search, search) if has_values and search.sign else None,
+    )
+    return Report(f"Sweep of {search.name}", warnings, [trials, *describe_origin(meta)])
+
+
+def report_comparison(journal: Path) -> Report:
+    """Reports the latest comparison that ended with this journal."""
+    with contextlib.suppress(TypeError, KeyError):
+        result = open_result(journal, print).get(("result",))
+        bars, label, limits = result["chart"]
+        draw = partial(plot_bars, bars, label, "s", limits=limits) if bars else None
+        sections = [
+            Section("Cost of reaching the target", result["totals"], draw=draw),
+            Section("Efficiency", result["ratios"], result["notes"]),
+            *describe_origin(result),
+        ]
+        return Report(f"Comparison {result['title']}", [], sections)
+    raise SetupError(
+        f"{journal} has no result of a comparison: pass a run's or a sweep's "
+        "directory, or repeat `diamondc compare --to`, which trains nothing twice"
+    )

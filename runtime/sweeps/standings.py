@@ -1,0 +1,73 @@
+"""The trials of a search and their order, which its journal alone is enough for."""
+
+import contextlib
+import math
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.vary import Choice, Domain, Range
+from diamond.runtime.checkpoints.identity import read_versions
+from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.failures import SetupError
+from diamond.runtime.storage.run_layout import JOURNAL_FILE
+from diamond.runtime.sweeps.trial import Trial, read_trial
+
+SEARCH_KEY = ("search",)  # in the journal: what was searched, for reports
+
+
+@dataclass(eq=False)
+class Standings:
+    """What a search varies and ranks by, and how far it has come."""
+
+    name: str
+    metric: str
+    sign: int  # 1 if a lower metric is better, -1 if a higher, and 0 if that is unknown
+    domains: tuple[Domain, ...]
+    trials: list[Trial] = field(default_factory=list)  # Only the last may be paused.
+
+    @property
+    def best(self) -> Trial | None:
+        """The best of the finished trials."""
+        finished = [trial for trial in self.trials if trial.status == "finished"]
+        return min(finished, key=self.rank, default=None)
+
+    def rank(self, trial: Trial) -> tuple[bool, float]:
+        """Returns a key by which better trials sort first."""
+        value = math.inf if trial.value is None else self.sign * trial.value
+        return trial.status != "finished", value
+
+    def describe(self, scheme: Scheme) -> dict[str, Any]:
+        """Returns what the journal keeps under `SEARCH_KEY`, before any trial."""
+        origin = {"scheme": emit_scheme(scheme), "versions": read_versions()}
+        return asdict(self) | origin
+
+    def read_trials(self, journal: Journal) -> None:
+        """Adds the journal's trials, up to the first that is paused or damaged."""
+        paths = {domain.path for domain in self.domains}
+        while trial := read_trial(journal.get(("trial", len(self.trials) + 1)), paths):
+            self.trials.append(trial)
+            if trial.status == "paused":
+                break
+
+
+def read_standings(directory: Path) -> tuple[Standings, dict[str, Any]]:
+    """Returns the search in a directory, and its `scheme` and `versions`."""
+    way_out = "repeat `diamondc sweep`, which trains nothing twice"
+    path = directory / JOURNAL_FILE
+    journal = Journal([path], print, command="sweep", way_out=way_out)
+    with contextlib.suppress(TypeError, KeyError, ValueError):
+        if saved := journal.get(SEARCH_KEY) or {}:
+            domains = ((Range if "low" in x else Choice)(**x) for x in saved["domains"])
+            search = Standings(
+                saved["name"], saved["metric"], saved["sign"], (*domains,)
+            )
+        else:  # An older journal has only the trials.
+            first = journal.get(("trial", 1))["values"]
+            domains = (Choice(name, (first[name],)) for name in first)
+            search = Standings(directory.name, "metric", 0, (*domains,))
+        search.read_trials(journal)
+        return search, saved
+    raise SetupError(f"{path} does not say what was searched: {way_out}")
