@@ -4,14 +4,13 @@ from collections.abc import Sequence
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.emit import emit_scheme
-from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.imported import Listing, digest_model
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.policy import describe_statistics
-from diamond.runtime.sums.explain import describe_sums
+from diamond.runtime.policy.disclosure import describe_exchanges
 
 
 def describe_study(
@@ -71,24 +70,8 @@ _WITHOUT_PREVIEW = (
 
 
 def _describe_rounds(study: Study) -> list[str]:
-    plan, lines = study.session.plan, []
-    axis = plan.axes[0].name
-    for exchange in plan.exchanges:
-        num_due = exchange.num_due(plan.steps)
-        if exchange.agreement.axis == axis and study.session.passes:
-            first, *rest = describe_sums(study.session.passes)
-            lines += [f"in each pass until the model is done, {first}", *rest]
-        elif exchange.agreement.axis == axis and num_due:
-            tensors = format_count(len(exchange.leaves), "tensor")
-            codec = format_term(exchange.agreement.compression)
-            lines.append(
-                f"{exchange.subject} of {tensors}, with compression `{codec}`, "
-                + format_count(num_due, "time")
-            )
-    if any(axis in traffic.axes for traffic in plan.traffic):
-        lines.append(
-            "statistics of its batch, or the weight of its loss, at every step"
-        )
+    session = study.session
+    lines = describe_exchanges(session.scheme, session.plan, session.passes)
     lines.append("the mean loss of each round")
     evaluated = study.list_evaluated_steps()
     if count_held_out(study.session.data):

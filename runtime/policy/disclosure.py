@@ -1,10 +1,11 @@
-"""Describes what leaves a site besides its updates."""
+"""Describes what leaves a site."""
 
 import math
 from collections.abc import Iterable, Sequence
 
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, shorten
+from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.consistency import ByLoss
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
@@ -16,6 +17,8 @@ from diamond.runtime.data.site_summaries import shares_class_counts
 from diamond.runtime.data.user_arrays import FORMS
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
+from diamond.runtime.sums.explain import describe_sums
+from diamond.runtime.sums.passes import Passes
 
 MAX_LISTED_NAMES = 12
 
@@ -76,6 +79,28 @@ def describe_statistics(
         lines.append("the names and types of its arrays, and of their columns")
     if shares_class_counts(scheme):
         lines.append("the number of training examples in each class")
+    return lines
+
+
+def describe_exchanges(scheme: Scheme, plan: Plan, passes: Passes | None) -> list[str]:
+    """Returns lines for what a site sends in training."""
+    axis, lines = (find_site_axis(scheme) or scheme.mesh[0]).name, []
+    for exchange in plan.exchanges:
+        num_due = exchange.num_due(plan.steps)
+        if exchange.agreement.axis == axis and passes:
+            first, *rest = describe_sums(passes)
+            lines += [f"in each pass until the model is done, {first}", *rest]
+        elif exchange.agreement.axis == axis and num_due:
+            tensors = format_count(len(exchange.leaves), "tensor")
+            codec = format_term(exchange.agreement.compression)
+            lines.append(
+                f"{exchange.subject} of {tensors}, with compression `{codec}`, "
+                + format_count(num_due, "time")
+            )
+    if any(axis in traffic.axes for traffic in plan.traffic):
+        lines.append(
+            "statistics of its batch, or the weight of its loss, at every step"
+        )
     return lines
 
 

@@ -21,11 +21,10 @@ from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.devices import keep_memory
 from diamond.runtime.policy.daily_limit import collect_policies, enforce_policies
-from diamond.runtime.policy.disclosure import count_loss_steps
+from diamond.runtime.policy.disclosure import count_loss_steps, describe_exchanges
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import DISCLOSURES
-from diamond.runtime.sums.explain import describe_sums
 from diamond.runtime.training.engine import Backend
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import MetricsCallback
@@ -131,8 +130,8 @@ def run_session(
             keep_memory(max_block_bytes=2**27)
         store = open_store(session, run, progress.note, session.engine, engine)
         if lines := session.list_disclosures():
-            sent = describe_sums(session.passes) if session.passes else ["its updates"]
-            store.meta[DISCLOSURES] = [*lines, "in each exchange, " + "\n".join(sent)]
+            sent = describe_exchanges(scheme, session.plan, session.passes)
+            store.meta[DISCLOSURES] = [*lines, *sent]
         if not session.regime.has_gradients:
             store.meta["way_out"] = "choose another output directory"
         if session.has_user_metrics and not count_held_out(session.data):

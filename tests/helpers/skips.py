@@ -26,6 +26,7 @@ EXPECTED = (
     "needs SLURM",
     "needs Linux",
     "needs IPv6",
+    "needs Chromium",
     "needs setpriv",
     "needs the Hugging Face hub",
     # `--within`
