@@ -19,8 +19,9 @@ from huggingface_hub import snapshot_download
 from benchmarks.fine_tuning import job
 
 FILES = ["*.json", "model.safetensors", "merges.txt"]
-# TRL's settings. `no-remat` packs, and turns its gradient checkpointing off.
-RIVALS = ["defaults", "packing", "no-remat"]
+# TRL's settings. `alike` has Diamond's batches and shared factors, and recomputes
+# nothing. All start from Diamond's adapters, so Diamond runs first.
+RIVALS = ["defaults", "packing", "alike"]
 
 
 def main() -> None:
@@ -60,7 +61,7 @@ def _compare(root: Path, options: argparse.Namespace) -> None:
     for seed in options.seeds:
         job.write_chats(root, seed)
         runs = {}
-        for side in sides[:: -1 if seed % 2 else 1]:
+        for side in sides:
             shutil.rmtree(root / side, ignore_errors=True)
             runs[side] = json.loads(call(side, seed))
         print(f"seed {seed}: {', '.join(sides)} (Diamond over it)")

@@ -13,6 +13,8 @@ RANK, ALPHA, LEARNING_RATE = 8, 16, 1e-3
 BATCH, CONTEXT = 2, 256
 # In the directory that the driver prepares.
 BASE, CHATS, HELD_OUT = "base", "chats.jsonl", "held_out.jsonl"
+# What Diamond's side leaves for TRL's: its initial adapters, and each step's chats.
+START, BATCHES = "start", "batches.json"
 PROBE = random.Random(0).sample(range(1000), 128)  # tokens whose logits are compared
 THINGS = ("rope", "map", "lantern", "anchor", "barrel", "flag", "kettle", "spyglass")
 PLACES = ("below deck", "by the mast", "in the galley", "under the stairs")

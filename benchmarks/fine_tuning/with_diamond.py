@@ -1,5 +1,7 @@
 """Diamond's side, in a process of its own: `diamond|export ROOT SEED`."""
 
+import itertools
+import json
 import sys
 import time
 from pathlib import Path
@@ -9,9 +11,12 @@ from unittest import mock
 import jax
 import numpy as np
 from flax import nnx
+from flax.traverse_util import flatten_dict
 
 import diamond
 from benchmarks.fine_tuning import job
+from diamond.runtime.training.session import open_session
+from diamond.runtime.weights.hugging_face import write_adapter
 
 # The optimizer has TRL's defaults.
 SCHEME = f"""
@@ -54,6 +59,25 @@ def train(root: Path, seed: str) -> None:
         _run(root, seed)
     seconds, losses = zip(*evaluations, strict=True)
     job.report(ends, seconds[0], losses)
+    _write_start(root)
+
+
+def _write_start(root: Path) -> None:
+    """Writes the initial adapters, and the input tokens of each step's chats."""
+    session = open_session(diamond.load(root / "tune.diamond"), root)
+    scheme, program = session.scheme, session.program
+    params = program.params(program.init(jax.random.key(scheme.train.seed)))
+    tensors = {
+        ".".join(map(str, path)): np.asarray(x)
+        for path, x in flatten_dict(params).items()
+    }
+    write_adapter(scheme, tensors, root / job.START, None)
+    batches = []
+    for step in range(scheme.train.steps):
+        tokens = session.data.batch_at(step)["x"].ravel().tolist()
+        runs = itertools.groupby(tokens, lambda token: token >= 0)
+        batches.append([list(run) for is_chat, run in runs if is_chat])
+    (root / job.BATCHES).write_text(json.dumps(batches))
 
 
 def export(root: Path, seed: str) -> None:

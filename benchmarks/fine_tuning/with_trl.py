@@ -22,6 +22,19 @@ TEMPLATE = (
     "{% generation %}{{ m.content }}<|im_end|>{% endgeneration %}"
     "{% else %}{{ m.content }}<|im_end|>{% endif %}{{ '\n' }}{% endfor %}"
 )
+SETTINGS: dict[str, dict[str, Any]] = {
+    "defaults": {},
+    "packing": {
+        "packing": True,
+        "max_length": job.CONTEXT,
+        "per_device_train_batch_size": job.BATCH,
+    },
+    "alike": {
+        "padding_free": True,
+        "max_length": None,
+        "gradient_checkpointing": False,
+    },
+}
 
 
 def _load(directory: Path) -> Any:
@@ -48,7 +61,6 @@ def train(root: Path, mode: str, seed: int) -> None:
 
     tokenizer = AutoTokenizer.from_pretrained(root / job.BASE)
     tokenizer.chat_template = TEMPLATE
-    packed = {"max_length": job.CONTEXT, "per_device_train_batch_size": job.BATCH}
     config = SFTConfig(
         str(root / mode),
         num_train_epochs=1,
@@ -62,11 +74,9 @@ def train(root: Path, mode: str, seed: int) -> None:
         seed=seed,
         report_to="none",
         disable_tqdm=True,
-        **({} if mode == "defaults" else {"packing": True, **packed}),
-        **({"gradient_checkpointing": False} if mode == "no-remat" else {}),
+        **SETTINGS[mode],
     )
-    torch.manual_seed(seed)  # for the adapters
-    SFTTrainer(
+    trainer = SFTTrainer(
         _load(root / job.BASE),
         config,
         train_dataset=read(job.CHATS),
@@ -79,9 +89,36 @@ def train(root: Path, mode: str, seed: int) -> None:
             lora_alpha=job.ALPHA,
             target_modules="all-linear",
         ),
-    ).train()
+    )
+    start = peft.load_peft_weights(str(root / job.START))
+    peft.set_peft_model_state_dict(trainer.model, start)
+    if mode == "alike":
+        _share_factors(trainer.model)
+        _replay_batches(trainer, root)
+    trainer.train()
     times, losses = zip(*evaluations, strict=True)
     job.report(ends, times[0] - starts[0], losses)
+
+
+def _share_factors(model: Any) -> None:
+    """Ties the factors that start equal: Diamond has one for fused projections."""
+    factors: dict[bytes, Any] = {}
+    for name, layer in model.named_modules():
+        if name.endswith("lora_A.default"):
+            values = layer.weight.detach().numpy().tobytes()
+            layer.weight = factors.setdefault(values, layer.weight)
+
+
+def _replay_batches(trainer: Any, root: Path) -> None:
+    """Gives each step the chats of Diamond's, with TRL's own tokens and masks."""
+    chats = trainer.train_dataset
+    rows = {tuple(ids[:-1]): row for row, ids in enumerate(chats["input_ids"])}
+    batches = json.loads((root / job.BATCHES).read_text())
+    trainer.get_train_dataloader = lambda: torch.utils.data.DataLoader(
+        chats,
+        batch_sampler=[[rows[tuple(ids)] for ids in batch] for batch in batches],
+        collate_fn=trainer.data_collator,
+    )
 
 
 def compare(root: Path) -> None:
