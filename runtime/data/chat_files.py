@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,7 +16,10 @@ MAX_CHARACTERS = 2**26  # of a line, or of a file that is one JSON array
 ONE_A_LINE = "write each conversation as JSON on one line"
 ROLES = {role: role for role in ("system", "developer", "user", "assistant", "tool")}
 ROLES |= dict.fromkeys(("gpt", "model", "function_call"), "assistant")
-ROLES |= {"human": "user", "observation": "tool", "ipython": "tool"}
+ROLES |= dict.fromkeys(("observation", "ipython", "function"), "tool")
+ROLES |= {"human": "user"}
+LISTS = "messages", "conversations", "conversation"
+SWITCHES = "weight", "train", "training", "loss"  # With 0, an answer is not learned.
 
 
 class Chat(NamedTuple):
@@ -25,6 +29,7 @@ class Chat(NamedTuple):
     turns: list[dict[str, Any]]
     tools: list[Any] | None
     answers: list[int]
+    unread_fields: tuple[str, ...] = ()
 
 
 def read_chats(path: Path) -> Iterator[Chat]:
@@ -82,9 +87,19 @@ def _drop_nulls(value: Any) -> Any:
     return [*map(_drop_nulls, value)] if isinstance(value, list) else value
 
 
+def _make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Two messages without `}, {` between them would be read as the second."""
+    if len(fields := dict(pairs)) < len(pairs):
+        [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"an object has the field {key!a:.40} twice")
+    return fields
+
+
 def _parse_json(value: Any, name: str) -> Any:
+    if not isinstance(value, str):
+        return value
     try:
-        return json.loads(value or "null") if isinstance(value, str) else value
+        return json.loads(value or "null", object_pairs_hook=_make_object)
     except json.JSONDecodeError as error:
         cause = error if error.lineno > 1 else f"{error.msg}: column {error.colno}"
         raise ValueError(f"{name} is not JSON ({cause}): {ONE_A_LINE}") from None
@@ -92,18 +107,29 @@ def _parse_json(value: Any, name: str) -> Any:
 
 def _parse_chat(place: str, record: Any) -> Chat:
     prompt: list[Any] = []
+    if isinstance(record, dict):
+        record = {key: value for key, value in record.items() if value is not None}
+    # `rest` loses each field that is read.
     match record:
-        case {"messages": turns} | {"conversations": turns} | {"conversation": turns}:
-            turns = _parse_json(turns, "the list of messages")
-        case {"prompt": list(prompt), "completion": list(turns)}:
+        case {**rest} if keys := [key for key in LISTS if key in rest]:
+            turns = _parse_json(rest.pop(keys[0]), "the list of messages")
+        case {"prompt": list(prompt), "completion": list(turns), **rest}:
             pass
-        case {"prompt": ask, "completion": say} | {"instruction": ask, "output": say}:
-            prompt = []
-            if record.get("input") and isinstance(ask, str):
-                ask += f"\n\n{record['input']}"
+        case {"prompt": ask, "completion": say, **rest} | {
+            "instruction": ask,
+            "output": say,
+            **rest,
+        }:
+            prompt, history = [], rest.pop("history", [])
+            if (given := rest.pop("input", "")) != "":
+                if not (isinstance(ask, str) and isinstance(given, str)):
+                    raise ValueError("`input`, or the question before it, is not text")
+                ask += f"\n\n{given}"
+            if not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
+                raise ValueError("`history` must be a list of `[question, answer]`")
             turns = [
                 {"role": role, "content": content}
-                for pair in (*(record.get("history") or ()), (ask, say))
+                for pair in (*history, (ask, say))
                 for role, content in zip(("user", "assistant"), pair, strict=True)
             ]
         case _:
@@ -112,21 +138,22 @@ def _parse_chat(place: str, record: Any) -> Chat:
                 "expected an object with `messages`, `conversations`, `prompt` and "
                 f"`completion`, or `instruction` and `output`, but got {found!a:.80}"
             )
-    tools = _parse_json(record.get("tools"), "`tools`") or None
+    tools = _parse_json(rest.pop("tools", None), "`tools`") or None
     if not isinstance(turns, list) or not isinstance(tools, list | None):
         raise ValueError("the messages, and any `tools`, must be lists")
     parsed = [_parse_turn(x, f"message {n}") for n, x in enumerate(prompt + turns, 1)]
     if record.get("system") and all(turn["role"] != "system" for turn in parsed):
-        system = {"role": "system", "content": record["system"]}
+        system = {"role": "system", "content": rest.pop("system")}
         parsed.insert(0, _parse_turn(system, "`system`"))
     answers = [
         index
         for index in range(len(parsed) - len(turns), len(parsed))
-        if parsed[index]["role"] == "assistant" and parsed[index].get("weight", 1)
+        if parsed[index]["role"] == "assistant"
+        and all(parsed[index].get(key, 1) for key in SWITCHES)
     ]
     if not answers:
         raise ValueError("it has no answer to learn: add a message of the `assistant`")
-    return Chat(place, parsed, tools, answers)
+    return Chat(place, parsed, tools, answers, tuple(filter(rest.get, rest)))
 
 
 def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
@@ -134,22 +161,24 @@ def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
         raise ValueError(f"{name} is not an object with `role` and `content`")
     turn = {key: value for key, value in turn.items() if value not in (None, [])}
     role = str(turn.get("role", turn.get("from"))).strip().lower()
-    content = turn.get(
-        "content", turn.get("value", "" if "tool_calls" in turn else None)
-    )
+    has_calls = "tool_calls" in turn or "function_call" in turn
+    content = turn.get("content", turn.get("value", "" if has_calls else None))
     if role not in ROLES:
         expected = "expected `system`, `user`, `assistant` or `tool`"
         raise ValueError(f"{name} has the role {role!a:.40}, {expected}")
     if role == "function_call":
-        call = {"type": "function", "function": _parse_json(content, name)}
-        turn["tool_calls"], content = [call], ""
+        turn["function_call"], content = content, ""
+    if calls := _parse_json(turn.pop("function_call", None), name):
+        calls = calls if isinstance(calls, list) else [calls]
+        turn["tool_calls"] = [{"type": "function", "function": x} for x in calls]
     if isinstance(content, list):
         with contextlib.suppress(TypeError, KeyError):  # An image is refused below.
             content = "".join(part["text"] for part in content)
     if not isinstance(content, str):
         raise ValueError(f"the `content` of {name} is missing, or is not text")
-    if turn.get("weight", 1) not in (0, 1):
-        raise ValueError(f"the `weight` of {name} is neither 0 nor 1")
+    for key in SWITCHES:
+        if turn.get(key, 1) not in (0, 1):
+            raise ValueError(f"the `{key}` of {name} is neither 0 nor 1")
     for call in turn.get("tool_calls", ()):
         match call:
             case {"function": {"name": str()} as used} | ({"name": str()} as used):

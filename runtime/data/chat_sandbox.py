@@ -100,9 +100,12 @@ class Renderer:
                 )
         spans = list(zip(bounds[1::2], bounds[2::2], strict=True))
         for call in (x for i in answers for x in turns[i].get("tool_calls", ())):
-            if all(
-                call.get("function", call)["name"] not in text[a:b] for a, b in spans
-            ):
+            # An answer may mention the tool, so its name in the text proves nothing.
+            used = call.get("function", call)
+            name, used["name"] = used["name"], MARK
+            is_written = MARK in self.render(turns, tools)
+            used["name"] = name
+            if not (is_written and any(name in text[a:b] for a, b in spans)):
                 _refuse("it leaves out tool calls: set `template` to one that has them")
         return text, spans
 

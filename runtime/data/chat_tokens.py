@@ -1,7 +1,7 @@
 """Tokenizes conversations into the cache, a few at a time.
 
 `<key>.chats` has all tokens as int32, with `~token` for those that are learned.
-`<key>.json` has their digest, each conversation's length, and the warnings.
+`<key>.json` has their digest, each conversation's length, and the notes for the user.
 """
 
 import bisect
@@ -26,7 +26,7 @@ from diamond.runtime.data.paths import make_cache_dir, make_cache_key
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
 
-FORMAT = 1  # Raise it whenever the same files would give other tokens.
+FORMAT = 2  # Raise it whenever the same files would give other tokens.
 NUM_AT_ONCE, NUM_PER_REPORT = 100, 100_000
 WARNINGS = {
     "cut": "are longer than a row, and lose their end: raise `context` of `chats`",
@@ -34,6 +34,7 @@ WARNINGS = {
     "special": "spell a special token in a message, which the model reads as that "
     "token; the loss stays on the answers",
     "lost": "have a message or `tools` that the template leaves out: set `template`",
+    "empty": "have an empty answer, from which the model learns to say nothing",
     "endless": "have an answer without an end token, so the model does not learn to "
     "stop: set `template`",
 }
@@ -59,7 +60,8 @@ class ChatEncoder:
 
     def encode(self, chats: Sequence[Chat]) -> Iterator[tuple[Any, list[str]]]:
         """Yields the tokens of each conversation, and its keys of `WARNINGS`."""
-        replies = self._template.call([("locate", *chat[1:]) for chat in chats])
+        calls = [("locate", chat.turns, chat.tools, chat.answers) for chat in chats]
+        replies = self._template.call(calls)
         for chat, (result, error) in zip(chats, replies, strict=True):
             if error is not None:
                 raise DataError(f"{chat.place}: the chat template fails: {error}")
@@ -74,15 +76,17 @@ class ChatEncoder:
                 last = bisect.bisect_left(offsets, stop, key=lambda x: x[0])
                 tokens[first:last] = ~ids[first:last]
             has_answer = (tokens[: self.context] < 0).any()
-            asked = (
-                x["content"] for x in chat.turns if x["role"] in ("system", "user")
-            )
+            asked = (x["content"] for x in chat.turns if x["role"] != "assistant")
+            said = (chat.turns[index] for index in chat.answers)
             facts = {
                 "cut": has_answer and (tokens[self.context :] < 0).any(),
                 "dropped": not has_answer,
                 "special": self._special.search(str([chat.turns, chat.tools])),
-                "lost": any(content.strip() not in text for content in asked)
+                "lost": not all(_is_written(content.strip(), text) for content in asked)
                 or (chat.tools and self._template.render(chat.turns) == text),
+                "empty": not all(
+                    x["content"].strip() or "tool_calls" in x for x in said
+                ),
                 "endless": not text[slice(*spans[-1])].rstrip().endswith(self._ends),
             }
             yield tokens[: self.context * has_answer], [k for k in facts if facts[k]]
@@ -103,10 +107,9 @@ class ChatTokens:
                 index = _read_index(path) or _write_cache(paths, encoder, path, log)
             self._descriptor = files.open_regular(path.parent, path.name)
         weakref.finalize(self, os.close, self._descriptor)
-        self.digest, lengths, warnings = index
-        for kind, (count, place) in warnings.items():
-            share = f"{count:,} of {len(lengths):,} conversations"
-            log(f"warning: {share} {WARNINGS[kind]} (first: {place})")
+        self.digest, lengths, notes = index
+        for note in notes:
+            log(note)
         self.lengths = np.fromiter(filter(None, lengths), np.int32)
         self._stops = np.cumsum(self.lengths, dtype=np.int64)
         if not len(self.lengths):
@@ -121,6 +124,11 @@ class ChatTokens:
                 self._descriptor, 4 * count, 4 * (self._stops[index] - count)
             )
             return np.frombuffer(data, np.int32, count)
+
+
+def _is_written(content: str, text: str) -> bool:
+    """Llama 3.1 writes the result of a tool as a JSON string."""
+    return content in text or json.dumps(content, ensure_ascii=False)[1:-1] in text
 
 
 def _digest_file(path: Path) -> str:
@@ -142,15 +150,24 @@ def _write_cache(
 ) -> Any:
     chats, lengths = itertools.chain.from_iterable(map(read_chats, paths)), []
     warnings: dict[str, list[Any]] = {}
+    unread: set[str] = set()
     with files.open_atomic(path) as file:
         while part := list(itertools.islice(chats, NUM_AT_ONCE)):
             for chat, (tokens, kinds) in zip(part, encoder.encode(part), strict=True):
                 file.write(tokens.tobytes())
                 lengths.append(len(tokens))
+                unread.update(chat.unread_fields)
                 for kind in kinds:
                     warnings.setdefault(kind, [0, chat.place])[0] += 1
             if len(lengths) % NUM_PER_REPORT == 0:
                 log(f"encoded {len(lengths):,} conversations (first run only)")
-    index = _digest_file(path), lengths, warnings
+    empty = (source for source in paths if not any(read_chats(source)))
+    notes = [f"warning: {source} has no conversation" for source in empty]
+    for kind, (count, place) in warnings.items():
+        share = f"{count:,} of {len(lengths):,} conversations"
+        notes.append(f"warning: {share} {WARNINGS[kind]} (first: {place})")
+    if unread:
+        notes.append(f"these fields are not read: {ascii(sorted(unread))[1:-1]:.300}")
+    index = _digest_file(path), lengths, notes
     files.write_atomic(path.parent, f"{path.stem}.json", json.dumps(index).encode())
     return index

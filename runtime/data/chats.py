@@ -8,6 +8,7 @@ token would do, since any may occur inside one.
 import bisect
 import itertools
 import re
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -122,6 +123,14 @@ def open_chats(
         size = len(source.lengths)
         train, held_out = split_held_out(
             size, min(config.held_out, MAX_HELD_OUT / size)
+        )
+    unseen = Counter(other.read(index).tobytes() for index in held_out)
+    for index in train[np.isin(source.lengths[train], other.lengths[held_out])]:
+        unseen.pop(source.read(index).tobytes(), None)
+    if num_seen := len(held_out) - unseen.total():
+        log(
+            f"warning: {num_seen:,} of {len(held_out):,} held-out conversations are "
+            "also trained on, so the held-out loss is too low: remove the duplicates"
         )
     # Learned positions would not start anew with each conversation.
     packs = (

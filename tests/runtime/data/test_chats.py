@@ -103,6 +103,75 @@ def test_tool_calls_are_learned_but_no_results_prompts_or_weights_of_0(open_chat
     assert "7<end>\n  <go>assistant\n  [[a<end>]]" in describe_chats(data)
 
 
+def read_one(root, record):
+    write_chats(root / "c", [record])
+    [chat] = read_chats(root / "c")
+    return chat
+
+
+@pytest.mark.parametrize("key", ["train", "training", "loss"])
+def test_an_answer_that_is_switched_off_is_not_learned(tmp_path, key):
+    turns = [QA[0], QA[1] | {key: False}, QA[0], QA[1] | {key: True}]
+    assert read_one(tmp_path, turns).answers == [3]
+
+
+def test_older_spellings_of_tool_calls_are_read(tmp_path):
+    used = {"name": "f", "arguments": {}}
+    call = {"type": "function", "function": used}
+    turns = [
+        {"role": "assistant", "content": "", "function_call": used},
+        {"role": "function", "content": "7"},
+        {"from": "function_call", "value": json.dumps([used, used])},
+    ]
+    first, result, second = read_one(tmp_path, turns).turns
+    assert (first["tool_calls"], second["tool_calls"]) == ([call], [call, call])
+    assert result["role"] == "tool"
+
+
+def test_null_fields_of_another_layout_are_passed_over(tmp_path):
+    record = {"messages": None, "prompt": "q", "completion": "a"}
+    assert read_one(tmp_path, record).turns == QA
+
+
+def test_unread_fields_and_empty_answers_are_said(open_chats, notes):
+    alpaca = {"instruction": "q", "input": "i", "output": " ", "context": "c"}
+    open_chats([WITH_CALL, alpaca, {"messages": QA, "system": "s", "output": "b"}])
+    assert "1 of 3 conversations have an empty answer" in notes[0]
+    assert notes[1].endswith("not read: 'context', 'output'")
+
+
+@pytest.mark.slow
+def test_a_call_is_missed_even_if_the_answer_names_the_tool(open_chats):
+    answer = {"role": "assistant", "content": "I use f.", "tool_calls": [CALL]}
+    with pytest.raises(DataError, match="leaves out tool calls"):
+        open_chats([[QA[0], answer]], "template = plain")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["developer", "tool"])
+def test_a_role_that_the_template_skips_is_said(open_chats, notes, role):
+    chats = [[{"role": role, "content": '"é"\n7'}, *QA]]
+    quoted = f"m.content | tojson if m.role == '{role}' else m.content"
+    open_chats(chats, template=TURNS.replace("m.content", quoted))
+    assert "warning" not in str(notes)
+    open_chats(chats, template=TURNS.replace("messages", "messages[1:]"))
+    assert "the template leaves out" in str(notes)
+
+
+@pytest.mark.slow
+def test_held_out_copies_of_training_chats_are_said(open_chats, notes, tmp_path):
+    write_chats(tmp_path / "test.jsonl", [QA, make_turns("q", "b"), QA])
+    open_chats([QA, make_turns("q", "c")], 'held_out = "test.jsonl"')
+    assert "2 of 3 held-out conversations are also trained on" in notes[0]
+
+
+@pytest.mark.slow
+def test_an_empty_file_among_others_is_said(open_chats, notes, tmp_path):
+    (tmp_path / "c2.jsonl").write_text("\n")
+    open_chats([QA])
+    assert "c2.jsonl has no conversation" in notes[0]
+
+
 def test_all_layouts_and_containers_give_the_same_turns(tmp_path):
     shared = [{"from": "human", "value": "q\n\ni"}, {"from": "gpt", "value": "a"}]
     records = [
@@ -141,6 +210,10 @@ def test_all_layouts_and_containers_give_the_same_turns(tmp_path):
         ({"messages": make_turns([{"image": "a"}], "a")}, "`content` of message 1"),
         ({"messages": [QA[1] | {"weight": 0.5}]}, "neither 0 nor 1"),
         ({"messages": [QA[1] | {"tool_calls": [{}]}]}, "no `name`"),
+        (b'{"messages": [{"role": "user", "role": "gpt", "content": ""}]}', "twice"),
+        ({"instruction": "q", "input": float("nan"), "output": "a"}, "`input`"),
+        ({"instruction": "q", "output": "a", "history": QA}, "`history`"),
+        ({"messages": [QA[1] | {"train": "no"}]}, "`train` of message 1"),
     ],
 )
 def test_a_broken_line_is_refused_with_its_number(tmp_path, line, cause):
