@@ -235,7 +235,11 @@ def _read_npz(root: Path, name: str, config: Arrays) -> tuple[Any, ...]:
                 raise DataError(f"{path} has no array `{key}`; it has {available}")
             return NamedArray(f"`{key}` of {name}", archive[key], path, digest)
 
-        return read(config.inputs), read(config.targets), archive.get(MASK)
+        try:
+            mask = archive.get(MASK)
+        except ValueError:  # It is pickled, which matters only to a model that uses it.
+            mask = np.empty(0)
+        return read(config.inputs), read(config.targets), mask
 
 
 def _read_npy(root: Path, name: str) -> NamedArray:

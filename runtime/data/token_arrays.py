@@ -23,16 +23,20 @@ def align_tokens(
 ) -> tuple[Any, Any]:
     """Returns inputs that need no mask, and their targets, which are called `name`."""
     has_tokens = len(x.shape) == 2 and x.dtype.kind in "iu" and len(x)
-    if not (has_tokens and isinstance(model, Transformer | Imported)):
+    # A user's loss may shift and mask in its own way.
+    is_known = isinstance(loss, CrossEntropy) or x.shape != y.shape
+    if not (has_tokens and is_known and isinstance(model, Transformer | Imported)):
         if mask is not None:
             log(f"warning: the model does not get `{MASK}`: use `diamond.dataset`")
         return x, y
+    if mask is not None and mask.shape == (len(x), x.shape[1] + 1):
+        mask = mask[:, :-1]  # It is that of the tokens before the user shifted them.
     if mask is not None and (mask.shape != x.shape or not np.isin(mask, (0, 1)).all()):
         raise DataError(f"`{MASK}` must have a 0 or a 1 for each token of the inputs")
     if x.shape != y.shape:  # An imported classifier takes -1 for padding.
         return x if mask is None else np.where(mask, x.astype(np.int32), -1), y
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
-    shifts = isinstance(loss, CrossEntropy) and _needs_shift(x, y, name, ignore, log)
+    shifts = _needs_shift(x, y, name, ignore, log)
     if mask is not None and (shifts or np.any(mask[:, 1:] > mask[:, :-1])):
         if np.count_nonzero(np.diff(mask, prepend=0, append=0), axis=1).max() > 2:
             raise DataError(f"`{MASK}` has zeros amid a row's tokens: pad at its ends")
@@ -57,7 +61,8 @@ def _needs_shift(x: Any, y: Any, name: str, ignore: int | None, log: LogFn) -> b
     counts = (y >= 0) & (y != ignore)
     same, following = counts & (y == x), (counts & (y == np.roll(x, -1, 1)))[:, :-1]
     are_inputs = same.sum() > counts.sum() / 2 and same[:, :-1].sum() > following.sum()
-    if name != LABELS or not are_inputs:
+    # An end token may replace padding. Other changes are what the model is to learn.
+    if name != LABELS or not are_inputs or len(np.unique(y[counts & ~same])) > 1:
         if are_inputs or (name == LABELS and following.sum() < counts.sum() / 2):
             log(
                 f"warning: the targets `{name}` are not the next tokens, and are "

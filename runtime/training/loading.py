@@ -10,7 +10,7 @@ from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import Task
 from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.load import verify_scheme
-from diamond.dsl.vocabulary import Even, Policy, Scheme
+from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transformer
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.roles import count_sites, find_inter_site_axis
 from diamond.runtime.data import Dataset
@@ -28,7 +28,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.tasks.user_parts import UserParts
+from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.weights.imported import start_model
 
 
@@ -46,6 +46,7 @@ def load_data(
     peers: Peers,
     note: LogFn,
     policies: Sequence[Policy] = (),
+    user_parts: UserParts = NO_USER_PARTS,
 ) -> tuple[Dataset, Template]:
     """Opens the scheme's data unless `data` overrides it, on all processes together."""
     if scheme.data is None and data is None:
@@ -59,6 +60,7 @@ def load_data(
         if advice := advise_download(scheme.train.pretrained or "", root):
             raise DataError(f"`{scheme.train.pretrained}` does not exist: {advice}")
         if data is None:
+            scheme = _omit_replaced_parts(scheme, user_parts)
             gather = functools.partial(gather_results, peers)
             data = open_scheme_data(
                 scheme, root, peers.rank, peers.num_processes, note, gather, policies
@@ -76,6 +78,16 @@ def load_data(
         term: Any = make_term(lambda: data, PluginData)
         verify_scheme(replace(scheme, data=term(partition=Even())))
     return flat, template
+
+
+def _omit_replaced_parts(scheme: Scheme, parts: UserParts) -> Scheme:
+    """Keeps tokens from being packed or shifted for a model or loss that is unused."""
+    match scheme.data, scheme.model:
+        case Chats() as chats, _ if parts.model is not None:
+            return replace(scheme, data=replace(chats, pack=False))
+        case Arrays(), Transformer() if parts.model is not None or parts.loss:
+            return replace(scheme, model=None)
+    return scheme
 
 
 def _check_enforceable(

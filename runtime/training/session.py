@@ -320,7 +320,9 @@ def open_session(
     is_format_1 = began_in_format_1(run_dir, peers)
     with format_1.activate(is_format_1):
         scheme = keep_format_1_model(scheme, root, note)
-        data, template = load_data(scheme, root, user_data, peers, note, policies)
+        data, template = load_data(
+            scheme, root, user_data, peers, note, policies, user_parts
+        )
     counts_epochs = isinstance(scheme.train.steps, Epochs)
     with wrap_value_errors():
         scheme = convert_epochs(scheme, data)

@@ -38,6 +38,33 @@ def test_only_labels_that_copy_the_inputs_are_shifted(read):
         assert y == row and f"warning: the targets `{name}` are not the next" in notes
 
 
+def test_labels_that_correct_some_inputs_are_not_shifted(read):
+    assert read(labels=[9, 9, 5, 2, 6, 4])[1] == [9, 9, 5, 2, 6, 4]
+    # An end token may stand where the inputs have padding.
+    assert read(labels=[*X[:-1], 7])[1] == [*X[1:-1], 7, NO]
+
+
+def test_masks_that_change_nothing_are_accepted(read):
+    following = [*X[1:], 5]
+    assert read(y=following, attention_mask=[1] * 7) == (X, following, "")
+    assert read(None, y=1, attention_mask=None)[0] == X  # NumPy pickles this one.
+
+
+@pytest.mark.slow
+def test_a_loss_from_python_gets_the_labels_as_they_are(tmp_path):
+    def loss(model, batch):
+        return (batch["x"] != batch["y"]).mean() + 1e-9 * model(batch["x"]).mean()
+
+    np.savez(tmp_path / "a.npz", x=[X] * 2, labels=[X] * 2)
+    scheme = diamond.Scheme(
+        "a",
+        diamond.Transformer(layers=1, width=8, heads=1),
+        diamond.Arrays("a.npz", 2, targets="labels", held_out=0),
+        diamond.Train(steps=1, loss=diamond.CrossEntropy(ignore=NO)),
+    )
+    assert diamond.run(scheme, tmp_path / "run", tmp_path, loss=loss).loss < 1e-6
+
+
 def test_no_token_attends_to_padding(read):
     expected = [1, 2, 3, 4, 9, 9], [2, 3, 4, NO, NO, NO]
     assert read(labels=[NO, NO, 1, 2, 3, 4], attention_mask=MASK)[:2] == expected
