@@ -62,7 +62,8 @@ def advise_download(name: str, root: Path) -> str | None:
     if not is_hub_name or os.path.lexists(root / name):
         return None
     folder = shlex.quote(str(root / name))
-    return f"if it is on the Hub, run `hf download {name} --local-dir {folder}`"
+    model = name if "/" in name else "OWNER/MODEL"
+    return f"if it is on the Hub, run `hf download {model} --local-dir {folder}`"
 
 
 def find_missing_weights(path: Path) -> str | None:

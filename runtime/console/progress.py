@@ -127,9 +127,10 @@ class ProgressLines(Progress):
 
     def report_loss(self, step: int, loss: float) -> None:
         """Shows the loss in the status, and that of step 1 on a line of its own."""
-        self._status.metrics[:1] = [f"loss {loss:.4g}"]
+        self._status.set_step_loss(loss)
         if step == 1:
             self.note(f"step 1: loss {loss:.4g}")
+            self._next_line_time = time.monotonic() + self._interval_seconds
 
     def _write_status(self) -> None:
         self.note(self._status.render())
@@ -168,6 +169,7 @@ class StatusLine:
         self.step = step
         self.metrics: list[str] = []
         self._last_report_time: float | None = None
+        self._shows_one_step = False
         self._num_timed_steps = 0
         self._timed_seconds = self._max_step_seconds = 0.0
 
@@ -187,6 +189,10 @@ class StatusLine:
         self.step = step
         self._last_report_time = now
 
+    def set_step_loss(self, loss: float) -> None:
+        """Shows the loss of one step in place of a mean."""
+        self.metrics[:1], self._shows_one_step = [f"loss {loss:.4g}"], True
+
     def set_metrics(
         self, loss: float, examples_per_second: float, work: ExampleWork
     ) -> None:
@@ -194,7 +200,13 @@ class StatusLine:
         rate = f"{examples_per_second:,.0f} examples/s"
         if work.num_tokens is not None:
             rate = f"{examples_per_second * work.num_tokens:,.0f} tokens/s"
-        self.metrics = [f"loss {loss:.4g}", rate]
+        # After the falling losses of single steps, their mean would look like a rise.
+        name = (
+            "mean loss"
+            if self._shows_one_step and self.step < self.num_steps
+            else "loss"
+        )
+        self.metrics, self._shows_one_step = [f"{name} {loss:.4g}", rate], False
         if work.peak_seconds is not None:
             share = examples_per_second * work.peak_seconds
             self.metrics.append(f"{share:.1%} of peak")

@@ -67,7 +67,7 @@ class ProgressBar(Progress):
 
     def report_loss(self, step: int, loss: float) -> None:
         """Shows the loss in the status, and that of step 1 on a line of its own."""
-        self._status.metrics[:1] = [f"loss {loss:.4g}"]
+        self._status.set_step_loss(loss)
         if step == 1:
             self.note(f"step 1: loss {loss:.4g}")
 

@@ -51,6 +51,22 @@ def test_lines_come_every_so_often_and_at_the_end(hands):
     ]
 
 
+def test_the_first_mean_is_told_from_the_losses_before_it(hands):
+    stream = io.StringIO()
+    lines = ProgressLines(stream, interval_seconds=5)
+    lines.start(0, 30)
+    hands.now += 6
+    lines.report_loss(1, 4.0)
+    lines.advance(1)
+    lines.report_metrics(2.0, 10.0)
+    hands.now += 6
+    lines.advance(11)
+    assert stream.getvalue().splitlines() == [
+        "step 1: loss 4",
+        "step 11/30  mean loss 2  10 examples/s  11 s left",
+    ]
+
+
 def test_a_bar_shows_step_loss_throughput_and_time_left():
     stream = Terminal()
     bar = ProgressBar(stream)

@@ -78,6 +78,11 @@ def test_held_out_data_needs_a_target(run, tmp_path):
         run(ARRAYS, "loss = cross_entropy(ignore = -100); steps = 1")
 
 
+def test_a_plain_folder_is_not_taken_for_a_name_of_the_hub(run):
+    with pytest.raises(DataError, match="`hf download OWNER/MODEL --local-dir"):
+        run(TEXT, "steps = 1", base="weights")
+
+
 def test_a_name_of_the_hub_gets_its_command(run, tmp_path):
     command = f"`hf download Org/M-0.5B --local-dir {tmp_path}/Org/M-0.5B`"
     with pytest.raises(DataError, match=re.escape(command)):
