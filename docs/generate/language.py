@@ -43,6 +43,7 @@ PLACES = {
     "partition": ("Partitions", "`partition` of `data`."),
     "augmentation": ("Augmentations", "A list, as `augment` of `images`."),
     "condition": ("Conditions", "A list, as `where` of `table`."),
+    "transform": ("Transforms", "A list, as `terms` of a regression."),
     "order": ("Orders", "A list, as `levels` of `table`."),
     "loss": ("Losses", "`loss` of `train`."),
     "metric": ("Metrics", "A list, as `metrics` of `train`."),

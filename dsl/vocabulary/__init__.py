@@ -32,5 +32,6 @@ from diamond.dsl.vocabulary.tables import FAMILIES as FAMILIES
 from diamond.dsl.vocabulary.tables import TermEntry as TermEntry
 from diamond.dsl.vocabulary.tables import term_name as term_name
 from diamond.dsl.vocabulary.training import *
+from diamond.dsl.vocabulary.transforms import *
 from diamond.dsl.vocabulary.vary import Choice as Choice
 from diamond.dsl.vocabulary.vary import Range as Range

@@ -12,6 +12,7 @@ from typing import Any
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
 from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.transforms import Transform
 
 
 def _l2_arg() -> Any:
@@ -39,6 +40,13 @@ def _errors_arg() -> Any:
     )
 
 
+def _terms_arg() -> Any:
+    """Declares the derived columns of a regression."""
+    return arg(
+        "transforms of columns, and interactions", default=(), family="transform"
+    )
+
+
 @record
 class Linear(Term):
     """Least squares, or ridge regression with scikit-learn's `alpha = l2`."""
@@ -46,6 +54,7 @@ class Linear(Term):
     l2: float = _l2_arg()
     intercept: bool = _intercept_arg()
     errors: str = _errors_arg()
+    terms: tuple[Transform, ...] = _terms_arg()
 
 
 @record
@@ -55,6 +64,7 @@ class Logistic(Term):
     l2: float = _l2_arg()
     intercept: bool = _intercept_arg()
     errors: str = _errors_arg()
+    terms: tuple[Transform, ...] = _terms_arg()
     baseline: str | float | bool | None = arg(
         "the class with which the others are compared",
         default=None,
@@ -76,6 +86,7 @@ class Poisson(Term):
     l2: float = _l2_arg()
     intercept: bool = _intercept_arg()
     errors: str = _errors_arg()
+    terms: tuple[Transform, ...] = _terms_arg()
 
 
 @record
@@ -104,7 +115,13 @@ class Factors(Term):
     )
 
 
-SumsModel = Linear | Logistic | Poisson | KMeans | Components | Factors | PluginSums
+Regression = Linear | Logistic | Poisson
+SumsModel = Regression | KMeans | Components | Factors | PluginSums
+
+
+def get_terms(model: object) -> tuple[Transform, ...]:
+    """Returns the `terms` of a regression, and none for any other model."""
+    return model.terms if isinstance(model, Regression) else ()
 
 
 def learns_by_sums(model: object) -> bool:

@@ -24,6 +24,7 @@ from diamond.dsl.vocabulary import (
     redundancy,
     sums,
     training,
+    transforms,
 )
 from diamond.dsl.vocabulary import compression as codecs
 from diamond.dsl.vocabulary.arguments import Field, find_field
@@ -55,6 +56,13 @@ DATA = (
     TermEntry("table", data.Table),
     TermEntry("images", data.Images),
     TermEntry("chats", data.Chats),
+)
+TRANSFORMS = (
+    TermEntry("log", transforms.Log),
+    TermEntry("powers", transforms.Powers),
+    TermEntry("bands", transforms.Bands),
+    TermEntry("spline", transforms.Spline),
+    TermEntry("interaction", transforms.Interaction),
 )
 PARTITIONS = (
     TermEntry("even", partition.Even),
@@ -244,6 +252,7 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
     "rope_scaling": ROPE_SCALING,
     "adapter": (TermEntry("lora", models.Lora, cites=("hu2021lora",)),),
     "group": (TermEntry("group", training.Group),),
+    "transform": TRANSFORMS,
     "data": DATA,
     "partition": PARTITIONS,
     "augmentation": (TermEntry("flip", data.Flip), TermEntry("crop", data.Crop)),

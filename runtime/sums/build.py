@@ -10,7 +10,14 @@ import numpy as np
 from diamond.dsl import plugins
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.plugins import PluginSums
-from diamond.dsl.vocabulary.sums import Components, Factors, KMeans, Linear, Logistic
+from diamond.dsl.vocabulary.sums import (
+    Components,
+    Factors,
+    KMeans,
+    Linear,
+    Logistic,
+    get_terms,
+)
 from diamond.dsl.vocabulary.tables import find_term
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
@@ -18,6 +25,7 @@ from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.sums.columns import describe_columns
 from diamond.runtime.sums.components import components
 from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums, SumsFactory
+from diamond.runtime.sums.design import Design
 from diamond.runtime.sums.factors import factors
 from diamond.runtime.sums.kmeans import kmeans
 from diamond.runtime.sums.passes import Passes
@@ -85,11 +93,19 @@ def name_user_sums(scheme: Scheme, algorithm: Sums) -> Scheme:
     return replace(scheme, model=entry.term())
 
 
+def _make_built_in(model: Any, columns: Columns, tolerance: float) -> Sums:
+    make = MODELS[type(model)]
+    if not (terms := get_terms(model)):
+        return make(model, columns, tolerance)
+    design = Design(terms, columns)
+    return design.adapt(make(model, design.columns, tolerance))
+
+
 def make_sums(scheme: Scheme, columns: Columns) -> Sums:
     """Builds a scheme's model, or raises `ValueError` if it does not suit the data."""
     model, tolerance = scheme.model, scheme.train.tolerance
     if not isinstance(model, PluginSums):
-        return MODELS[type(model)](model, columns, tolerance)
+        return _make_built_in(model, columns, tolerance)
     algorithm = model.make_sums(columns)
     if not isinstance(algorithm, Sums):
         raise ValueError("a model that takes `columns` must return `diamond.sums(...)`")

@@ -1,0 +1,71 @@
+"""The `terms` of a regression: transforms of its columns, and their interactions.
+
+    model logistic { terms = [log(column = crp), interaction(columns = [arm, sex])] }
+
+A transform replaces its column, also in an interaction. `runtime/sums/design.py`
+computes them.
+"""
+
+from typing import Any
+
+from diamond.dsl.records import record
+from diamond.dsl.vocabulary.arguments import Term, arg
+
+
+def _column_arg() -> Any:
+    """Declares the column that a transform replaces."""
+    return arg("one of the `inputs`", allows_bare_name=True)
+
+
+@record
+class Log(Term):
+    """Replaces a column by its natural logarithm."""
+
+    column: str = _column_arg()
+    plus: float = arg("added first, for a column with zeros", default=0.0)
+
+
+@record
+class Powers(Term):
+    """Replaces a column by its powers from 1 to `degree`."""
+
+    column: str = _column_arg()
+    degree: int = arg("highest power", default=2, minimum=1, maximum=12)
+    center: float = arg("subtracted first", default=0.0)
+    per: float = arg(
+        "then divided by, as for an effect per 10 years",
+        default=1.0,
+        exclusive_minimum=0.0,
+    )
+
+
+@record
+class Bands(Term):
+    """Replaces a column by a category of ranges, which include their lower edge."""
+
+    column: str = _column_arg()
+    edges: tuple[float, ...] = arg("where each band but the lowest begins, rising")
+    reference: float | None = arg(
+        "a value in the band that the others are compared with; by default, the lowest",
+        default=None,
+    )
+
+
+@record
+class Spline(Term):
+    """Replaces a column by a cubic spline that is linear beyond its outer knots."""
+
+    column: str = _column_arg()
+    knots: tuple[float, ...] = arg("three or more values of the column, rising")
+
+
+@record
+class Interaction(Term):
+    """Adds the products of columns, for each level but a category's reference."""
+
+    columns: tuple[str, ...] = arg(
+        "two or more of the `inputs` and `categories`", allows_bare_name=True
+    )
+
+
+Transform = Log | Powers | Bands | Spline | Interaction
