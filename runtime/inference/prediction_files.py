@@ -159,6 +159,7 @@ def _is_own_table(path: Path, ids: Sequence[str]) -> bool:
     if all(map(outputs.fullmatch, header[start:])):
         return not header[-1].startswith("class")  # Classes alone are someone's labels.
     # Otherwise, a class is followed by the probability of each, or of one of two.
+    rows = [row for row in rows if row[-1] != "nan"] or rows  # Those had a gap.
     numbers = np.array([row[start + 1 :] for row in rows], float)
     if header[start] != "class" or ((numbers < 0) | (numbers > 1)).any():
         return False
@@ -167,7 +168,7 @@ def _is_own_table(path: Path, ids: Sequence[str]) -> bool:
         is_named = np.array([row[start] == names[0] for row in rows])
         is_wrong = np.where(is_named, numbers[:, 0] < 0.5, numbers[:, 0] > 0.5)
         return len({row[start] for row in rows} - {*names}) <= 1 and not is_wrong.any()
-    return all(row[start] in names for row in rows)
+    return all({row[start], row[start].removesuffix(".0")} & {*names} for row in rows)
 
 
 def _is_id(name: str, ids: Sequence[str]) -> bool:

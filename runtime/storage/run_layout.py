@@ -113,7 +113,12 @@ class RunDirectory:
 
     def began_in_format_1(self) -> bool:
         """Returns whether the run reads its data as in `data/format_1.py`."""
+        return self.find_old_format() == 1
+
+    def find_old_format(self) -> int | None:
+        """Returns 1 or 2 if the run reads its data by the rules of that format."""
         refresh(self.path)
+        formats = []
         # Checkpoints go first: `inputs.json` has the number before they are deleted.
         for path in (
             *self.checkpoints.glob(f"step-*/{MANIFEST_FILE}"),
@@ -122,9 +127,8 @@ class RunDirectory:
             # Damage is reported by those who need the rest of the file.
             with contextlib.suppress(OSError, ValueError, TypeError):
                 data = files.read_regular(path.parent, path.name, MAX_INPUTS_BYTES)
-                if check_type(dict, parse_json(data)).get("format") == 1:
-                    return True
-        return False
+                formats.append(check_type(dict, parse_json(data)).get("format"))
+        return next((number for number in (1, 2) if number in formats), None)
 
     def write_info(
         self,

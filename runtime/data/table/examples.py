@@ -30,11 +30,12 @@ from diamond.runtime.data.dataset import (
 )
 from diamond.runtime.data.paths import make_digest_key
 from diamond.runtime.data.table.columns import read_numbers, read_strings
+from diamond.runtime.data.table.digests import hash_file_ends
 from diamond.runtime.data.table.inputs import InputEncoder
 from diamond.runtime.data.table.pieces import iter_pieces
 from diamond.runtime.data.table.reading import Reading
 from diamond.runtime.data.table.roles import RoleReader
-from diamond.runtime.data.table.source import RowBlock, hash_file_ends
+from diamond.runtime.data.table.source import RowBlock
 from diamond.runtime.data.table.stats import (
     HeldOutSplit,
     make_held_out_mask,

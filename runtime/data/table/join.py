@@ -43,6 +43,7 @@ from diamond.runtime.data.table.columns import (
     read_strings,
     read_times,
 )
+from diamond.runtime.data.table.digests import hash_file_ends
 from diamond.runtime.data.table.formats import InMemoryReader
 from diamond.runtime.data.table.layout import (
     choose_columns,
@@ -56,7 +57,6 @@ from diamond.runtime.data.table.source import (
     RowBlock,
     TableFile,
     describe_row,
-    hash_file_ends,
 )
 from diamond.runtime.data.table.stats import scan_rows
 from diamond.runtime.failures import DataError, format_reason

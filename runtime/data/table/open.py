@@ -35,6 +35,7 @@ from diamond.runtime.data.dataset import (
 from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import make_row_reader, read_strings
+from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.doubts import list_name_doubts, list_row_doubts
 from diamond.runtime.data.table.examples import ExampleReader, choose_class_encoding
 from diamond.runtime.data.table.inputs import InputEncoder, OneHotRows
@@ -50,7 +51,6 @@ from diamond.runtime.data.table.roles import RoleReader, number_clusters
 from diamond.runtime.data.table.source import (
     RowBlock,
     count_rows,
-    load_or_compute,
     map_in_threads,
 )
 from diamond.runtime.data.table.stats import (

@@ -34,7 +34,7 @@ def iter_pieces(
     if not file.is_exact or not stored or block.num_rows <= size:
         yield block, slice(0, block.num_rows)
         return
-    start, first_row = 0, block.first_row
+    start, offset, first_row = 0, 0, block.first_row
     with as_data_error(f"{file.path} cannot be read", READ_ERRORS):
         if isinstance(file.reader, ParquetReader):
             tables = file.reader.iter_pieces(block.position, stored, size)
@@ -43,8 +43,11 @@ def iter_pieces(
             tables = (whole.slice(i, size) for i in range(0, len(whole), size))
         for table in tables:
             own = file._replace(
-                reader=InMemoryReader(table), first_row=first_row + start
+                reader=InMemoryReader(table), first_row=first_row + offset
             )
             piece = block._replace(file=own, position=0, num_rows=len(table))
-            yield piece, slice(start, start + len(table))
-            start += len(table)
+            if block.kept is not None:
+                piece = piece.keep(block.kept.slice(offset, len(table)))
+            if piece.num_rows:
+                yield piece, slice(start, start + piece.num_rows)
+            start, offset = start + piece.num_rows, offset + len(table)

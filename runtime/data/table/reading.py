@@ -29,10 +29,10 @@ from diamond.runtime.data.table.columns import (
     require_columns,
 )
 from diamond.runtime.data.table.dialect import Hints
+from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.layout import is_unnamed, list_roles, may_have_classes
 from diamond.runtime.data.table.source import (
     RowBlock,
-    load_or_compute,
     map_in_threads,
     open_blocks,
 )

@@ -7,10 +7,7 @@ imply, and detects files that change during a run.
 
 import contextlib
 import datetime
-import hashlib
 import itertools
-import json
-import os
 import re
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -24,16 +21,12 @@ import pyarrow as pa
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import (
-    CACHE_DIR,
     find_files,
-    make_cache_dir,
-    make_cache_key,
-    make_digest_key,
     stat_file,
 )
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.cells import ColumnType, is_text
-from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, make_key, open_text
+from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, open_text
 from diamond.runtime.data.table.dialect import COMPRESSIONS, Dialect, Hints, find_line
 from diamond.runtime.data.table.formats import BlockReader, ParquetReader, open_arrow
 from diamond.runtime.data.table.text import (
@@ -43,8 +36,6 @@ from diamond.runtime.data.table.text import (
     parse_libsvm,
 )
 from diamond.runtime.failures import DataError, as_data_error
-from diamond.runtime.storage.files import read_regular, write_atomic
-from diamond.runtime.storage.untrusted_json import parse_json
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -52,9 +43,6 @@ READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
 PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # Spark's name for a missing value
-# Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
-HASHED_BYTES = 64 * 2**10
-MAX_CACHED_BYTES = 256 * 2**20  # size limit for a cached result of a scan
 TYPICAL_COMPRESSION = 8
 # The formats, by file ending. Text may also have one of `COMPRESSIONS`.
 READERS: dict[str, Callable[[Path], BlockReader]] = {
@@ -138,14 +126,27 @@ class RowBlock(NamedTuple):
     Attributes:
         file: File that contains the block.
         position: Index of the block within `file.reader`.
-        num_rows: Number of rows in the block.
+        num_rows: Number of rows that the block shows.
         is_held_out: Whether the block comes from a file reserved for evaluation.
+        kept: Which of the stored rows it shows, if not all.
     """
 
     file: TableFile
     position: int
     num_rows: int
     is_held_out: bool
+    kept: pa.BooleanArray | None = None
+
+    def keep(self, rows: Any) -> "RowBlock":
+        """Returns a block that shows those of the stored rows that a mask marks."""
+        kept = pa.array(rows)
+        return self._replace(
+            num_rows=kept.true_count, kept=kept if kept.false_count else None
+        )
+
+    def retype(self, types: Mapping[str, ColumnType]) -> "RowBlock":
+        """Returns a block that converts only these columns, and in this way."""
+        return self._replace(file=self.file._replace(types=types))
 
     def read(self, columns: Sequence[str]) -> pa.Table:
         """Reads the named columns, which may include partition columns.
@@ -160,7 +161,8 @@ class RowBlock(NamedTuple):
             # Checksums cannot catch a change before a block's first read. Comparing
             # after the read also catches a write that happened during it.
             has_changed = opened_stat is not None and opened_stat != stat_file(path)
-        if has_changed or table.num_rows != self.num_rows:
+        num_stored = self.num_rows if self.kept is None else len(self.kept)
+        if has_changed or table.num_rows != num_stored:
             raise DataError(
                 f"{path} has changed since this run opened it: restore the original "
                 "file"
@@ -171,9 +173,13 @@ class RowBlock(NamedTuple):
                 column = table[stored[name]]
             else:  # JSON Lines may omit a key throughout a file
                 value = constants.get(name, pa.scalar(None))
-                column = pa.chunked_array([pa.repeat(value, self.num_rows)])
+                column = pa.chunked_array([pa.repeat(value, num_stored)])
             if isinstance(column.type, pa.BaseExtensionType):
                 column = pa.chunked_array([chunk.storage for chunk in column.chunks])
+            if self.kept is not None:
+                if column.type == pa.string_view():  # which Arrow cannot filter
+                    column = column.cast(pa.string())
+                column = column.filter(self.kept)
             column_type = self.file.types.get(name)
             if column_type and is_text(column.type):
                 if column_type.kind == "values" and not self.file.is_csv:
@@ -192,6 +198,8 @@ class RowBlock(NamedTuple):
     def locate(self, row: int) -> str:
         """Names the file and the line, or else the one-based number, of a row."""
         path, dialect = self.file.path, self.file.dialect
+        if self.kept is not None:
+            row = np.flatnonzero(self.kept)[row]
         row = self.first_row + int(row)
         with contextlib.suppress(*READ_ERRORS):  # the file may be gone by now
             if dialect and (line := find_line(path, dialect, row)):
@@ -317,42 +325,6 @@ def _find_ending(path: Path) -> str:
     """Returns the ending that gives the format, e.g. `.csv` for `A.CSV.gz`."""
     inner, outer = Path(path.stem).suffix.lower(), path.suffix.lower()
     return inner if outer in COMPRESSIONS and inner in PARSERS else outer
-
-
-def load_or_compute(
-    root: Path, blocks: Sequence[RowBlock], settings: object, compute: Callable[[], Any]
-) -> Any:
-    """Caches the JSON-serializable result of a scan, which can take minutes."""
-    versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
-    name = f"{make_key((settings, versions, count_rows(blocks).tolist()))}.json"
-    with contextlib.suppress(OSError, ValueError):  # missing or corrupt
-        text = read_regular(root / CACHE_DIR, name, MAX_CACHED_BYTES)
-        digest, _, content = text.partition(b"\n")
-        if digest.decode() == make_cache_key(content):
-            return parse_json(content)
-    content = json.dumps(compute()).encode()
-    with contextlib.suppress(OSError):  # the next start simply scans again
-        text = f"{make_cache_key(content)}\n".encode() + content
-        write_atomic(make_cache_dir(root), name, text)
-    return json.loads(content)
-
-
-def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:
-    """Returns the SHA-256 of each file's size and its first and last bytes.
-
-    This identifies a large file cheaply. Changes in the middle are detected later, by
-    the checksums of the blocks.
-    """
-    digests = {}
-    for path in list_paths(blocks):
-        with path.open("rb") as file:
-            num_bytes = os.fstat(file.fileno()).st_size
-            digest = hashlib.sha256(f"{num_bytes}\0".encode())
-            digest.update(file.read(HASHED_BYTES))
-            file.seek(max(0, num_bytes - HASHED_BYTES))
-            digest.update(file.read(HASHED_BYTES))
-        digests[make_digest_key(path, root)] = digest.hexdigest()
-    return digests
 
 
 def _parse_value(text: str) -> pa.Scalar:

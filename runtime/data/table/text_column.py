@@ -18,7 +18,8 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.imported import ModelFolder
 from diamond.runtime.data.table.columns import read_strings
-from diamond.runtime.data.table.source import RowBlock, count_rows, load_or_compute
+from diamond.runtime.data.table.digests import load_or_compute
+from diamond.runtime.data.table.source import RowBlock, count_rows
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage.untrusted_json import parse_json
 

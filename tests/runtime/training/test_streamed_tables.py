@@ -81,7 +81,7 @@ def test_a_run_goes_on_with_the_same_examples(root: Path, large: None) -> None:
 def test_a_number_that_changes_is_found_where_it_is_read(
     root: Path, large: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("diamond.runtime.data.table.source.HASHED_BYTES", 100)
+    monkeypatch.setattr("diamond.runtime.data.table.digests.HASHED_BYTES", 100)
     trained(root, 140)  # an epoch: every block was read
     write(root / "2.parquet", 2, changed=1.0)
     with pytest.raises(

@@ -1,0 +1,61 @@
+"""Recognizes the files of a table again, for caches of scans and for checkpoints."""
+
+import contextlib
+import hashlib
+import json
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from diamond.runtime.data.paths import (
+    CACHE_DIR,
+    make_cache_dir,
+    make_cache_key,
+    make_digest_key,
+    stat_file,
+)
+from diamond.runtime.data.table.convert import make_key
+from diamond.runtime.data.table.source import RowBlock, count_rows, list_paths
+from diamond.runtime.storage.files import read_regular, write_atomic
+from diamond.runtime.storage.untrusted_json import parse_json
+
+# Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
+HASHED_BYTES = 64 * 2**10
+MAX_CACHED_BYTES = 256 * 2**20  # size limit for a cached result of a scan
+
+
+def load_or_compute(
+    root: Path, blocks: Sequence[RowBlock], settings: object, compute: Callable[[], Any]
+) -> Any:
+    """Caches the JSON-serializable result of a scan, which can take minutes."""
+    versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
+    name = f"{make_key((settings, versions, count_rows(blocks).tolist()))}.json"
+    with contextlib.suppress(OSError, ValueError):  # missing or corrupt
+        text = read_regular(root / CACHE_DIR, name, MAX_CACHED_BYTES)
+        digest, _, content = text.partition(b"\n")
+        if digest.decode() == make_cache_key(content):
+            return parse_json(content)
+    content = json.dumps(compute()).encode()
+    with contextlib.suppress(OSError):  # the next start simply scans again
+        text = f"{make_cache_key(content)}\n".encode() + content
+        write_atomic(make_cache_dir(root), name, text)
+    return json.loads(content)
+
+
+def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:
+    """Returns the SHA-256 of each file's size and its first and last bytes.
+
+    This identifies a large file cheaply. Changes in the middle are detected later, by
+    the checksums of the blocks.
+    """
+    digests = {}
+    for path in list_paths(blocks):
+        with path.open("rb") as file:
+            num_bytes = os.fstat(file.fileno()).st_size
+            digest = hashlib.sha256(f"{num_bytes}\0".encode())
+            digest.update(file.read(HASHED_BYTES))
+            file.seek(max(0, num_bytes - HASHED_BYTES))
+            digest.update(file.read(HASHED_BYTES))
+        digests[make_digest_key(path, root)] = digest.hexdigest()
+    return digests
