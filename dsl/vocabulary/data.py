@@ -203,6 +203,7 @@ class Table(Term):
     levels: tuple[Order, ...] = arg(
         "the order of categories and classes", default=(), family="order"
     )
+    sheet: str | None = _detected_arg("the sheet of workbooks that have several")
 
 
 @record

@@ -9,7 +9,7 @@ import functools
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, cast
 
 import numpy as np
@@ -18,7 +18,9 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
+from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.data.table.cells import is_text
+from diamond.runtime.data.table.foreign import ForeignReader
 from diamond.runtime.data.table.formats import SPARK_VECTOR_FIELDS, read_libsvm_width
 from diamond.runtime.data.table.source import RowBlock, TableFile, count_rows
 from diamond.runtime.data.table.wildcards import select_columns
@@ -104,6 +106,27 @@ def list_files(blocks: Sequence[RowBlock]) -> Collection[TableFile]:
     """Returns the files or converted parts that the blocks come from."""
     # Deduplicate by identity, because a `TableFile` is not hashable.
     return {id(block.file): block.file for block in blocks}.values()
+
+
+def choose_labels(
+    blocks: Sequence[RowBlock],
+    uses: Mapping[str, str],
+    config: Table,
+    has_classes: bool,
+) -> list[RowBlock]:
+    """Keeps the labels of the columns whose use is to name. The others give numbers."""
+    naming = {"name", "text"}
+    has_event_code = isinstance(config.event_class, int | float)
+    if has_classes and config.target_type != "numbers" and not has_event_code:
+        naming.add("target")
+    numbers = [name for name, use in uses.items() if use not in naming]
+    files = {id(file): file for file in list_files(blocks)}
+    for key, file in files.items():
+        if isinstance(file.reader, ForeignReader):
+            own = file.find_stored(numbers).values()
+            reader = file.reader.use_numbers(own, config.missing_values)
+            files[key] = file._replace(reader=reader)
+    return [block._replace(file=files[id(block.file)]) for block in blocks]
 
 
 def match_columns(

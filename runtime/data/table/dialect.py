@@ -47,6 +47,7 @@ class Hints(NamedTuple):
             then yield to a header that has all `names`.
         is_format_1: Whether to parse as `format_1` does, and detect nothing.
         text: The column of free text, if there is one.
+        sheet: The sheet to read of a workbook that has several.
     """
 
     encoding: str | None = None
@@ -57,6 +58,7 @@ class Hints(NamedTuple):
     is_binding: bool = True
     is_format_1: bool = False
     text: str | None = None
+    sheet: str | None = None
 
 
 class Dialect(NamedTuple):
@@ -160,7 +162,7 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
         quotes = hints.quotes or _detect_quotes(text, separator)
         rows = _read_records(lines, separator, quotes)
         records = list(itertools.islice(rows, MAX_SNIFFED_ROWS + (hints.header or 0)))
-        if records := _drop_titles(records, names, hints.header):
+        if records := drop_titles(records, names, hints.header):
             tables.append((Dialect(encoding, separator, quotes=quotes), records))
     if not tables:
         if re.search(r"\w", text):
@@ -272,7 +274,7 @@ def _read_records(
             last_line = reader.line_num
 
 
-def _drop_titles(
+def drop_titles(
     records: list[Record], names: set[str], header: int | None
 ) -> list[Record]:
     """Returns the records from the header on."""

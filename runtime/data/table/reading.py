@@ -22,6 +22,7 @@ from diamond.runtime.data.table import format_1
 from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text, may_contain
 from diamond.runtime.data.table.columns import (
     TEXT_ADVICE,
+    choose_labels,
     classify_type,
     list_columns,
     list_files,
@@ -122,6 +123,7 @@ def open_table(
         if role in roles:
             uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
     require_columns(blocks, uses)
+    blocks = choose_labels(blocks, uses, config, may_have_classes(loss))
 
     def decide() -> Reading:
         return _decide(blocks, uses, config, may_have_classes(loss))
@@ -164,6 +166,7 @@ def open_new_rows(
             )
     require_columns(blocks, hints.names)
     kinds = {config.text: "text"} if config.text else dict.fromkeys(numbers, "numbers")
+    blocks = choose_labels(blocks, kinds, config, has_classes=False)
     evidence = {name: _examine(blocks, name, "numbers", config) for name in numbers}
     # Another separator suggests another country, where `1,234` means something else.
     separators = {each[1] for each in saved.dialects}
@@ -190,7 +193,7 @@ def _make_hints(config: Table, names: Iterable[str]) -> Hints:
             'or "tab"'
         )
     dialect = config.encoding, separator, config.header, config.quotes
-    return Hints(*dialect, tuple(names), text=config.text)
+    return Hints(*dialect, tuple(names), text=config.text, sheet=config.sheet)
 
 
 def _unify_names(blocks: list[RowBlock], names: Sequence[str]) -> list[RowBlock]:

@@ -25,6 +25,7 @@ from diamond.runtime.data.paths import (
     stat_file,
 )
 from diamond.runtime.data.sampling import Integers
+from diamond.runtime.data.table import foreign
 from diamond.runtime.data.table.cells import ColumnType, is_text
 from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, open_text
 from diamond.runtime.data.table.dialect import COMPRESSIONS, Dialect, Hints, find_line
@@ -55,6 +56,7 @@ PARSERS: dict[str, Parser] = {
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), parse_json_lines),
     **dict.fromkeys((".libsvm", ".svm"), parse_libsvm),
 }
+ENDINGS = (*READERS, *PARSERS, *foreign.ENDINGS)
 # What Hugging Face `datasets` saves beside the rows.
 METADATA_FILES = ("dataset_info.json", "dataset_dict.json", "state.json")
 NO_HINTS = Hints()
@@ -75,6 +77,7 @@ class TableFile(NamedTuple):
         types: How the columns in use are read.
         is_format_1: Whether it is read for a run of format 1.
         is_exact: Whether it is read for learning by sums: in float64, and in pieces.
+        sheet_rows: The number of each row in its sheet, if the file is a workbook.
     """
 
     path: Path
@@ -88,6 +91,7 @@ class TableFile(NamedTuple):
     types: Mapping[str, ColumnType] = {}
     is_format_1: bool = False
     is_exact: bool = False
+    sheet_rows: Sequence[int] = ()
 
     @property
     def dtype(self) -> type[np.floating[Any]]:
@@ -201,6 +205,8 @@ class RowBlock(NamedTuple):
         if self.kept is not None:
             row = np.flatnonzero(self.kept)[row]
         row = self.first_row + int(row)
+        if self.file.sheet_rows:
+            return f"{path}, row {self.file.sheet_rows[row]:,}"
         with contextlib.suppress(*READ_ERRORS):  # the file may be gone by now
             if dialect and (line := find_line(path, dialect, row)):
                 return f"{path}, line {line:,}"
@@ -264,6 +270,9 @@ def open_blocks(
             if ending in READERS:
                 opened_stat = stat_file(path)
                 return [TableFile(path, READERS[ending](path), constants, opened_stat)]
+            if ending in foreign.ENDINGS:
+                reader, form, rows = foreign.open_file(path, hints, log)
+                return [TableFile(path, reader, constants, None, form, sheet_rows=rows)]
             # A text file is not read again, so later changes to it do not matter.
             cache_root = root if is_large else None
             dialect, readers = open_text(path, PARSERS[ending], hints, cache_root, log)
@@ -302,7 +311,7 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
 
     def is_hidden(path: Path) -> bool:
         names = set(path.relative_to(root).parts) - set(PurePosixPath(pattern).parts)
-        return any(
+        return path.suffix == foreign.CATALOG or any(
             name.startswith(("_", ".", "~$")) or name in METADATA_FILES
             for name in names
         )
@@ -311,12 +320,10 @@ def find_table_files(root: Path, pattern: str) -> list[Path]:
     if not paths:
         raise DataError(f"`{pattern}` matches no data files in {root.absolute()}")
     for path in paths:
-        if (ending := _find_ending(path)) not in READERS | PARSERS:
-            is_workbook = ending in (".xlsx", ".xls", ".ods")
+        if _find_ending(path) not in ENDINGS:
             raise DataError(
                 f"{path} is not a supported table: expected "
-                f"{join_words(READERS | PARSERS, 'or')} files"
-                + ("; save the sheet as CSV" if is_workbook else "")
+                f"{join_words(ENDINGS, 'or')} files"
             )
     return paths
 

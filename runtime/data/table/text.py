@@ -178,7 +178,7 @@ def parse_csv(part: Part) -> pa.Table:
         table = _drop_rows(table, dialect.columns)
     if _has_quotes(part):
         _check_swallowed_rows(part, table)
-    _check_totals(part, table)
+    check_totals(part, table)
     return table.rename_columns(list(dialect.columns))
 
 
@@ -216,7 +216,7 @@ def _check_swallowed_rows(part: Part, table: pa.Table) -> None:
                 raise part.make_error(offset, f"{problem}: {QUOTE_ADVICE}")
 
 
-def _check_totals(part: Part, table: pa.Table) -> None:
+def check_totals(part: Part, table: pa.Table) -> None:
     """Refuses one of the last rows if it alone begins with a word such as `Total`."""
     for row in range(max(table.num_rows - MAX_SUMMARY_ROWS, 2), table.num_rows):
         column = next((each for each in table.columns if each[row].as_py()), None)

@@ -257,8 +257,8 @@ def test_files_that_cannot_be_used(tmp_path: Path) -> None:
     write(tmp_path / "b.parquet", {"x1": [1.0], "label": [0]})
     with pytest.raises(DataError, match=r"b.parquet has no column `x2`"):
         opened(tmp_path, term)
-    (tmp_path / "c.xlsx").touch()
-    with pytest.raises(DataError, match=r"c.xlsx is not a supported table"):
+    (tmp_path / "c.docx").touch()
+    with pytest.raises(DataError, match=r"c.docx is not a supported table"):
         opened(tmp_path, replace(term, files="c.*"))
 
 
