@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.consistency import Local, Proximal, Scaffold
 from diamond.dsl.vocabulary.data import Chats, Images, Table, Text
 from diamond.dsl.vocabulary.partition import ByColumn, Dirichlet, Files, Labels
 from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.regime import has_clusters
 from diamond.dsl.vocabulary.roles import (
     SITE,
     find_site_axis,
@@ -65,7 +66,9 @@ def check_partition_column(scheme: Scheme) -> Iterator[Finding]:
             ("data", "partition"),
             expected="`data table`, or another partition such as `even`",
         )
-    elif data.group == partition.name:
+    elif data.group == partition.name and (
+        data.held_out or not has_clusters(scheme.model)
+    ):
         yield Finding(
             "D166",
             f"`group = {partition.name}` would hold out entire sites, because the data "

@@ -7,6 +7,7 @@ are listed here, so a setting that the language gains later is refused too.
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality.regressions import check_inference
 from diamond.dsl.legality.transforms import check_terms
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
@@ -81,6 +82,7 @@ def check_sums(scheme: Scheme) -> Iterator[Finding]:
             is_unbuilt=is_unbuilt,
         )
     yield from check_terms(scheme)
+    yield from check_inference(scheme)
     data = scheme.data
     has_pairs = isinstance(data, Table) and len(data.categories) == 2
     if isinstance(data, Text | Chats | Images):

@@ -39,6 +39,7 @@ MODELS = (
     ModelEntry("transformer", models.Transformer),
     ModelEntry("linear", sums.Linear, regime=BY_SUMS),
     ModelEntry("logistic", sums.Logistic, regime=BY_SUMS),
+    ModelEntry("poisson", sums.Poisson, regime=BY_SUMS, amount="count"),
     ModelEntry("kmeans", sums.KMeans, regime=BY_SUMS),
     ModelEntry("components", sums.Components, regime=BY_SUMS),
     ModelEntry("factors", sums.Factors, regime=BY_SUMS),

@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.sums import (
     KMeans,
     Linear,
     Logistic,
+    Poisson,
     get_terms,
 )
 from diamond.dsl.vocabulary.tables import find_term
@@ -34,6 +35,7 @@ from diamond.runtime.sums.regression import regression
 MODELS: dict[type, SumsFactory] = {
     Linear: regression,
     Logistic: regression,
+    Poisson: regression,
     KMeans: kmeans,
     Components: components,
     Factors: factors,

@@ -36,27 +36,44 @@ class Separation(NamedTuple):
 
 def find_references(columns: Columns, mean: Array, spread: Array) -> list[int]:
     """Returns the first value of each category, which the intercept stands for."""
-    references, end = [], len(mean)
-    for values in reversed(list(columns.categories.values())):
-        group = np.arange(end - len(values), end)
-        if abs(mean[group].sum() - 1) < COLLINEAR:  # No row lacks a value.
-            references += group[spread[group] > 0][:1].tolist()
-        end -= len(values)
-    return references
+    return [i for i in list_references(columns, mean) if spread[i] > 0]
+
+
+def list_references(columns: Columns, mean: Array) -> list[int]:
+    """Returns the first value with rows, of each category that no row lacks."""
+    return [
+        group[mean[group] > 0][0]
+        for group in _list_categories(columns)
+        if abs(mean[group].sum() - 1) < COLLINEAR
+    ]
+
+
+def _list_categories(columns: Columns) -> list[Array]:
+    """Returns the indices of each category's features, which come last."""
+    ends = np.cumsum([0, *map(len, columns.categories.values())])
+    return np.split(np.arange(-ends[-1], 0) + len(columns.features), ends[1:-1])
+
+
+def mark_collinear(scatter: Array, limit: float = COLLINEAR) -> Array:
+    """Marks the columns behind the eigenvalues of the correlations under `limit`."""
+    norms = np.sqrt(np.diag(scatter))
+    values, vectors = np.linalg.eigh(scatter / norms / norms[:, None])
+    return np.asarray(np.linalg.norm(vectors[:, values < limit], axis=1) > 1e-4)
 
 
 def check_collinearity(names: Array, scatter: Array, l2: float) -> None:
     """Raises `FitError` if the penalized scatter matrix is singular."""
-    matrix = scatter + l2 * np.eye(len(scatter))
-    norms = np.sqrt(np.diag(matrix))
-    values, vectors = np.linalg.eigh(matrix / norms / norms[:, None])
-    is_involved = np.linalg.norm(vectors[:, values < COLLINEAR], axis=1) > 1e-4
-    if is_involved.any():
-        raise FitError(
-            f"the columns {name_columns(names[is_involved])} are collinear, so their "
-            f"coefficients are not determined: leave one out, or "
-            f"{'raise' if l2 else 'set'} `l2`"
-        )
+    if (is_involved := mark_collinear(scatter + l2 * np.eye(len(scatter)))).any():
+        raise make_collinearity_error(names[is_involved], l2)
+
+
+def make_collinearity_error(names: Array, l2: float) -> FitError:
+    """Names the columns, and the ways out."""
+    return FitError(
+        f"the columns {name_columns(names)} are collinear, so their coefficients are "
+        f"not determined: leave one out, or {'raise' if l2 else 'set'} `l2`; if they "
+        "are powers or products, subtract a typical value from each factor first"
+    )
 
 
 def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
@@ -68,9 +85,28 @@ def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
     return inverse[inflation.argmax()] if inflation.max() > 1 / FLAT else None
 
 
-def name_separating(columns: Columns, direction: Array) -> str:
-    """Names the standardized columns that matter in `[features, outputs]`."""
-    sizes = np.linalg.norm(direction, axis=1)
+def name_separating(
+    columns: Columns, direction: Array, spread: Array, curvatures: Array, total: Array
+) -> str:
+    """Names the columns that matter in a direction along which the loss falls forever.
+
+    Args:
+        columns: For the names.
+        direction: `[features, outputs]`.
+        spread: Of each column, and 0 for a reference.
+        curvatures: `[features, outputs, outputs]`: the rows' own, times each column.
+        total: `[outputs, outputs]`: that of all rows.
+    """
+    sizes = np.linalg.norm(direction, axis=1) * spread
+    for group in _list_categories(columns):
+        own = curvatures[group]
+        if len(group) and np.isclose(np.trace(own.sum(0)), np.trace(total), 1e-6, 0):
+            # If the reference runs away, all other values seem to. So compare them
+            # with the one whose rows are least certain, which stays where it is.
+            steady = group[np.linalg.eigvalsh(own)[:, 0].argmax()]
+            moves = np.linalg.norm(direction[group] - direction[steady], axis=1)
+            has_rows = own.any((1, 2)) | (spread[group] > 0)
+            sizes[group] = moves * has_rows * spread[group].max()
     largest = np.argsort(-sizes)[: np.sum(sizes > 0.05 * sizes.max())]
     return name_columns(columns.features[i] for i in largest)
 
@@ -84,7 +120,8 @@ def separate_classes(columns: Columns, contrasts: Array) -> Separation:
 
     def explain(names: str, totals: Arrays) -> str:
         classes = totals["classes"]
-        advice = "set `l2`, or leave out a column that gives the class away"
+        settings = "`firth = true` or `l2`" if len(classes) == 2 else "`l2`"
+        advice = f"set {settings}, or leave out a column that gives the class away"
         # So few rows are easily separated, and are often a misspelled class.
         if classes.min() <= len(columns.features) * classes.sum() / columns.num_rows:
             rarest = columns.classes[classes.argmin()]
@@ -95,3 +132,15 @@ def separate_classes(columns: Columns, contrasts: Array) -> Separation:
         )
 
     return Separation(find_gains, explain)
+
+
+def separate_zeros(columns: Columns) -> Separation:
+    """A count of 0 gains if its rate falls, and any other loses either way."""
+    return Separation(
+        lambda change, y: np.where(y > 0, -np.abs(change), -change),
+        lambda names, totals: (
+            f"rows in which `{columns.target}` is 0 are separated by {names}, so the "
+            "coefficients grow without bound: merge or filter out a value without any "
+            "count, leave out the column, or set `l2`"
+        ),
+    )

@@ -1,4 +1,4 @@
-"""The losses of `linear` and `logistic`, with two derivatives for each row.
+"""The losses of the regressions, with two derivatives for each row.
 
 Scores are `[outputs, rows]`. K classes have K - 1 outputs, which `contrasts` expands to
 K logits. That removes the direction in which all logits grow alike and nothing changes.
@@ -10,6 +10,9 @@ from typing import NamedTuple
 import numpy as np
 
 from diamond.runtime.sums.moments import Array
+
+# A rate of e to this is beyond any count, and sums of it are still finite in fp32.
+MAX_LOG_RATE = 60.0
 
 
 class Derivatives(NamedTuple):
@@ -38,6 +41,15 @@ def squared_error(scores: Array, y: Array) -> Derivatives:
     """The derivatives are those of half the loss, as are those of the penalty."""
     residuals = scores - y
     return Derivatives(residuals[0] ** 2, residuals, [np.ones(len(y))])
+
+
+def poisson_deviance(scores: Array, y: Array) -> Derivatives:
+    """The loss is half the deviance of a count, whose mean is e to the score."""
+    scores = np.minimum(scores, MAX_LOG_RATE)
+    means = np.exp(scores)
+    residuals = means - y
+    losses = residuals[0] - y * (scores[0] - np.log(y + (y == 0)))
+    return Derivatives(losses, residuals, means)
 
 
 def cross_entropy(scores: Array, y: Array, contrasts: Array) -> Derivatives:

@@ -47,8 +47,13 @@ def split_gram(center: Array, gram: Array) -> tuple[Moments, Array]:
     weight, sums = gram[0, 0], gram[0, 1:]
     moments = find_moments(center, weight, sums, np.diag(gram)[1:])
     varies = moments.spread > 0
-    scatter = gram[1:, 1:] - np.outer(sums, sums / weight)
-    return moments, scatter * varies * varies[:, None]
+    return moments, find_scatter(gram) * varies * varies[:, None]
+
+
+def find_scatter(gram: Array, about_mean: bool = True) -> Array:
+    """Returns the columns' sums of products, about their means or else the center."""
+    sums = gram[0, 1:] * about_mean
+    return np.asarray(gram[1:, 1:] - np.outer(sums, sums / gram[0, 0]))
 
 
 def augment(x: Array, center: Array) -> Array:
@@ -61,8 +66,17 @@ def augment(x: Array, center: Array) -> Array:
 
 def pack_gram(design: Array, weights: Array) -> Array:
     """Returns the lower triangle of the weighted sum of the rows' outer products."""
-    gram = (design * weights) @ design.T
-    return np.asarray(gram[np.tri(len(design), dtype=bool)])
+    return pack_triangle((design * weights) @ design.T)
+
+
+def pack_triangle(matrix: Array) -> Array:
+    """Returns the lower triangle, row by row."""
+    return np.asarray(matrix[np.tri(len(matrix), dtype=bool)])
+
+
+def count_pairs(side: int) -> int:
+    """Returns the length of such a triangle."""
+    return side * (side + 1) // 2
 
 
 def unpack_gram(triangle: Array) -> Array:
@@ -79,6 +93,13 @@ def solve(matrix: Array, right: Array) -> Array:
     norms = np.sqrt(np.maximum(np.diag(matrix), 1e-300))[:, None]
     damped = matrix / norms / norms.T + 1e-15 * np.eye(len(matrix))
     return np.asarray(np.linalg.solve(damped, right / norms) / norms)
+
+
+def invert(matrix: Array, used: Array) -> Array:
+    """Inverts such a matrix in the rows and columns that are `used`. The rest is 0."""
+    inverse, both = np.zeros_like(matrix), np.ix_(used, used)
+    inverse[both] = solve(matrix[both], np.eye(used.sum()))
+    return inverse
 
 
 def check_unknowns(count: int) -> None:

@@ -1,0 +1,45 @@
+"""Legality rules for the standard errors and the penalties of a regression."""
+
+from collections.abc import Iterator
+
+from diamond.dsl.legality.finding import Finding
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.partition import ByColumn, Files
+from diamond.dsl.vocabulary.plugins import PluginSums
+from diamond.dsl.vocabulary.scheme import Scheme
+
+
+def check_inference(scheme: Scheme) -> Iterator[Finding]:
+    """Rejects settings that exclude each other, and clusters that are cut apart."""
+    model, data = scheme.model, scheme.data
+    if isinstance(model, PluginSums):  # Its settings mean what its author likes.
+        return
+    errors = getattr(model, "errors", "classical")
+    settings = [name for name in ("l2", "firth") if getattr(model, name, None)]
+    settings += [] if errors == "classical" else ["errors"]
+    if len(settings) > 1:
+        yield Finding(
+            "D178",
+            f"`{settings[1]}` cannot be used with `{settings[0]}`",
+            ("model", settings[1]),
+            help="remove one of them",
+            is_unbuilt=True,
+        )
+    if errors != "clustered":
+        return
+    if not isinstance(data, Table) or data.group is None:
+        yield Finding(
+            "D179",
+            "`errors = clustered` needs a `group` in `data table`",
+            ("model", "errors"),
+            help="add `group = COLUMN`, with the patient, household or school of a row",
+            depends_on=(("data",),),
+        )
+    elif not isinstance(data.partition, Files | ByColumn | None):
+        yield Finding(
+            "D178",
+            "`errors = clustered` needs all rows of a group at one site, but this "
+            "`partition` deals them out to several",
+            ("data", "partition"),
+            help="remove it, or use `files` or `column`",
+        )
