@@ -49,12 +49,14 @@ test-all: $(VENV)/torch-2.14.1 compilers
 
 # PyTorch stays off the environment's path, so `make test` shows that nothing else needs
 # it. timm needs torchvision, whose wheel takes a CUDA build of 5 GB, so a share omits it.
+# Of TRL, the tests read only the chat templates.
 $(VENV)/torch-2.14.1: TIMM := timm
 $(VENV)/torch-%: .ci/torch.lock $(STAMP)
 	@echo "installing PyTorch and transformers into $@"
 	@rm -rf $@ $@.partial
 	@$(PIP) install --quiet --no-compile -c requirements.lock -c .ci/torch.lock \
 	  --target $@.partial torch==$* transformers peft $(TIMM)
+	@$(PIP) install --quiet --no-compile -c .ci/torch.lock --target $@.partial --no-deps trl
 	@mv $@.partial $@
 
 # XLA's compilers for GPUs and TPUs, 1.3 GB. They stay off the environment's path, and
