@@ -189,9 +189,10 @@ def _describe_shortage(
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -3, -4, -8
 # The largest multiple of 4 KiB that fits in a C int.
 _MAX_TRIM_BYTES = 2**31 - 2**12
+LARGE_BASE, MAX_BLOCK_BYTES = 2**26, 2**27  # The first counts frozen parameters.
 
 
-def keep_memory(max_block_bytes: int | None = None) -> bool:
+def keep_memory() -> bool:
     """Configures glibc's malloc to retain freed memory, which speeds up CPU steps.
 
     XLA's CPU client allocates a program's temporary buffers on every call. By default
@@ -201,10 +202,6 @@ def keep_memory(max_block_bytes: int | None = None) -> bool:
 
     Call this before creating any array. It affects the entire process.
 
-    Args:
-        max_block_bytes: Larger blocks do go back. glibc often cannot fit an aligned
-            block into the gap that an equal one has left, and then holds several.
-
     Returns:
         Whether the settings were applied. False if the allocator is not glibc's.
 
@@ -212,11 +209,23 @@ def keep_memory(max_block_bytes: int | None = None) -> bool:
         >>> keep_memory() in (True, False)
         True
     """
+    # Serve all threads from one heap, never use mmap, and avoid shrinking the heap.
+    return _set_malloc({_ARENA_MAX: 1, _MMAP_MAX: 0, _TRIM_THRESHOLD: _MAX_TRIM_BYTES})
+
+
+def limit_kept_memory(num_frozen_parameters: int) -> None:
+    """Returns large blocks to the OS under a large base, whose steps dwarf page faults.
+
+    glibc often cannot fit an aligned block into the gap that an equal one has left, and
+    then holds several.
+    """
+    if num_frozen_parameters > LARGE_BASE:
+        # An old glibc refuses the first, and then gets no second.
+        _set_malloc({_MMAP_THRESHOLD: MAX_BLOCK_BYTES, _MMAP_MAX: 2**16})
+
+
+def _set_malloc(settings: dict[int, int]) -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl and macOS have none
     if sys.platform != "linux" or mallopt is None:
         return False
-    # Serve all threads from one heap, never use mmap, and avoid shrinking the heap.
-    settings = [(_ARENA_MAX, 1), (_MMAP_MAX, 0), (_TRIM_THRESHOLD, _MAX_TRIM_BYTES)]
-    if max_block_bytes:  # An old glibc refuses the first, and then gets no second.
-        settings += [(_MMAP_THRESHOLD, max_block_bytes), (_MMAP_MAX, 2**16)]
-    return all(mallopt(name, value) == 1 for name, value in settings)
+    return all(mallopt(name, value) == 1 for name, value in settings.items())

@@ -16,7 +16,9 @@ import jax
 from diamond.compiler.islands.island import Island, uses_outermost_axis
 from diamond.compiler.islands.server import build_gradient_island
 from diamond.compiler.plan.plan import find_due_exchanges
+from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.runtime.data import Batch
+from diamond.runtime.devices import limit_kept_memory
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.islands.check import find_group_problem
 from diamond.runtime.islands.coordination import Coordinator, LogEventFn
@@ -102,6 +104,7 @@ def compile_member(
 
 def warm_up_island(island: Island, batch: Batch) -> None:
     """Compiles for all members and for the loss of one. Other groups compile later."""
+    limit_kept_memory(sum(x.elements for x in find_frozen_tensors(island.program.plan)))
     groups, survivors = [island.full_group], island.full_group[1:]
     if survivors and not find_group_problem(island.program.scheme, len(survivors)):
         groups.append(survivors)

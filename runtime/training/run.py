@@ -19,7 +19,7 @@ from diamond.runtime.checkpoints import abstract_state
 from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.devices import keep_memory
+from diamond.runtime.devices import limit_kept_memory
 from diamond.runtime.policy.daily_limit import collect_policies, enforce_policies
 from diamond.runtime.policy.disclosure import count_loss_steps, describe_exchanges
 from diamond.runtime.processes.elastic import check_partition
@@ -125,9 +125,7 @@ def run_session(
         preflight(session, progress.note)
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
         engine = open_engine(session, progress.note)
-        if sum(tensor.elements for tensor in engine.frozen_tensors) > 2**26:
-            # Adapters are chosen to save memory, and such a step dwarfs page faults.
-            keep_memory(max_block_bytes=2**27)
+        limit_kept_memory(sum(x.elements for x in engine.frozen_tensors))
         store = open_store(session, run, progress.note, session.engine, engine)
         if lines := session.list_disclosures():
             sent = describe_exchanges(scheme, session.plan, session.passes)

@@ -11,6 +11,7 @@ PROBE = """
     import resource
     import sys
     import numpy as np
+    from diamond.runtime import devices
     from diamond.runtime.devices import keep_memory
 
     def faults() -> int:
@@ -23,7 +24,8 @@ PROBE = """
     ctypes.CDLL(None).prctl(41, *map(ctypes.c_ulong, (1, 0, 0, 0)))
     kept = keep_memory() if sys.argv[1] == "keep" else True
     if sys.argv[1] == "limit":
-        keep_memory(max_block_bytes=2**24)
+        devices.MAX_BLOCK_BYTES = 2**24
+        devices.limit_kept_memory(10**8)
     faults()
     print(faults() if kept else 0)
 """
