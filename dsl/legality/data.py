@@ -100,7 +100,8 @@ def check_text_column(scheme: Scheme) -> Iterator[Finding]:
             fix = 'run `diamondc import`, and write `model imported { folder = "DIR" }`'
         yield Finding("D050", message, path, help=fix, depends_on=(("model",),))
     for name in ("inputs", "categories", "key", "scale", "missing"):
-        if table.text and getattr(table, name) != getattr(Table, name):
+        is_set = getattr(table, name) not in (getattr(Table, name), ())
+        if table.text and is_set and (name, table.missing) != ("missing", "drop"):
             message = f"`text` is the only input, and cannot be used with `{name}`"
             yield Finding("D050", message, ("data", name), help=f"remove `{name}`")
 

@@ -16,6 +16,7 @@ from diamond.dsl.legality import (
     adaptive_period,
     arguments,
     centralization,
+    cohort,
     compression,
     consistency,
     data,
@@ -231,6 +232,7 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     yield from sums.check_other_models(scheme)
     yield from pretrained.check_imported_folder(scheme)
     yield from data.check_text_column(scheme)
+    yield from cohort.check_cohort(scheme)
     # Plugins are opaque here, so treat them like parts supplied from Python.
     scheme = drop_plugins(scheme)
     # The other rules compare axes and phases pairwise and would be too slow.

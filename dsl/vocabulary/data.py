@@ -136,10 +136,10 @@ class Table(Term):
     files: str = arg("file pattern or directory, relative to the scheme")
     target: str | None = _column_arg("targets; `kmeans` and `components` have none")
     batch: int = arg("global batch size", default=256, minimum=1)
-    inputs: tuple[str, ...] = arg(
+    inputs: tuple[str, ...] | None = arg(
         "input columns, with `*` as a wildcard; defaults to all otherwise unused "
         "columns",
-        default=(),
+        default=None,
         allows_bare_name=True,
     )
     categories: tuple[str, ...] = arg(

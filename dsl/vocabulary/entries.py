@@ -61,10 +61,13 @@ class ModelEntry(TermEntry):
     Attributes:
         regime: What its way of learning needs.
         amount: What its target is, if that cannot be negative.
+        has_references: Its results compare the values of a category, so that their
+            order matters, and every row needs one.
     """
 
     regime: Regime = Regime()
     amount: Literal["time", "count"] | None = None
+    has_references: bool = False
 
 
 @record

@@ -184,3 +184,10 @@ def list_shared_columns(table: Table) -> dict[str, str]:
         "time": table.time,
     }
     return {role: name for role, name in columns.items() if name is not None}
+
+
+def list_cohort_settings(table: Table) -> list[str]:
+    """Returns the settings in use that choose rows, order levels or give events."""
+    names = "where", "levels", "event", "event_class", "offset", "exposure"
+    used = [name for name in names if getattr(table, name) != getattr(Table, name)]
+    return used + ["missing"] * (table.missing == "drop")

@@ -37,9 +37,11 @@ MODELS = (
     ModelEntry("convnet", models.ConvNet),
     ModelEntry("resnet", models.ResNet),
     ModelEntry("transformer", models.Transformer),
-    ModelEntry("linear", sums.Linear, regime=BY_SUMS),
-    ModelEntry("logistic", sums.Logistic, regime=BY_SUMS),
-    ModelEntry("poisson", sums.Poisson, regime=BY_SUMS, amount="count"),
+    ModelEntry("linear", sums.Linear, regime=BY_SUMS, has_references=True),
+    ModelEntry("logistic", sums.Logistic, regime=BY_SUMS, has_references=True),
+    ModelEntry(
+        "poisson", sums.Poisson, regime=BY_SUMS, has_references=True, amount="count"
+    ),
     ModelEntry("kmeans", sums.KMeans, regime=BY_SUMS),
     ModelEntry("components", sums.Components, regime=BY_SUMS),
     ModelEntry("factors", sums.Factors, regime=BY_SUMS),

@@ -156,6 +156,8 @@ def _build_json_report(
             None if index in session.data.absent_sites else site.to_json()
             for index, site in enumerate(session.data.counts)
         ]
+        if names := session.inputs.get("classes"):  # `sites` has their indices.
+            report["class_names"] = list(names)
     if disclosures := session.list_disclosures():
         report["leaves_a_site"] = disclosures
     if certificate:

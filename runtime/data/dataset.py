@@ -126,6 +126,7 @@ class Fingerprint:
             this kind of data never had a different format.
         preprocessing: JSON-serializable state that inference needs to preprocess new
             inputs, such as the tokenizer, class names or column means.
+        flow: For each site, how many rows of a table were left out and used.
     """
 
     digests: Mapping[str, str]
@@ -133,6 +134,7 @@ class Fingerprint:
     files: Mapping[str, BlockChecksums] = field(default_factory=dict)
     legacy_digest: Callable[[], str] | None = None
     preprocessing: Mapping[str, Any] = field(default_factory=dict)
+    flow: Sequence[Mapping[str, int | None]] = ()
 
     def __call__(self) -> str:
         """Deprecated: returns one SHA-256 of all data, as `fingerprint()` used to."""

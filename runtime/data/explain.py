@@ -6,14 +6,15 @@ summarized by what they disclose to each other.
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_table, join_words, shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.roles import list_shared_columns
 from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.sites import SiteCounts, SiteDataset
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.table.values import format_value
 
 MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
 MAX_LISTED_COLUMNS = 8  # per row of `describe_reading`
@@ -23,29 +24,33 @@ ABSENT_LEGEND = (
 )
 
 
-def describe_sites(
-    counts: Sequence[SiteCounts], axis: str, absent_sites: Sequence[int] = ()
-) -> str:
+def describe_sites(data: SiteDataset, axis: str) -> str:
     """Formats a table of each site's example counts and most common classes.
 
     Args:
-        counts: Example counts of each site.
+        data: The sites. The counts of absent ones are shown as `?`.
         axis: Name of the mesh axis that indexes the sites.
-        absent_sites: Sites whose counts are unknown and shown as `?`.
 
     Example:
-        >>> print(describe_sites([SiteCounts(4, 1, {7: 3, 2: 1})], "site"))
+        >>> from diamond.runtime.data.dataset import Fingerprint
+        >>> from diamond.runtime.data.sites import SiteCounts
+        >>> counts = (SiteCounts(4, 1, {7: 3, 2: 1}),)
+        >>> print(describe_sites(SiteDataset({}, counts, 8, Fingerprint({})), "site"))
         examples of each member of `site`
           site  to train on  held out  classes  most common
           0     4            1         2        7: 75 %, 2: 25 %
     """
+    counts, absent_sites = data.counts, data.absent_sites
+    classes = data.fingerprint.preprocessing.get("classes", ())
+    # Another site's names must not rewrite the terminal.
+    names = {i: shorten(repr(format_value(x))[1:-1]) for i, x in enumerate(classes)}
     rows = [[axis, "to train on", "held out", "classes", "most common"]]
     for rank, site in enumerate(counts):
         if rank in absent_sites:
             rows.append([str(rank), "?", "?", "?", "?"])
             continue
         most_common = [
-            f"{label}: {count / site.num_train * 100:.0f} %"
+            f"{names.get(label, label)}: {count / site.num_train * 100:.0f} %"
             for label, count in Counter(site.by_class).most_common(MAX_LISTED_CLASSES)
         ]
         sizes = f"{site.num_train:,}", f"{site.num_held_out:,}"

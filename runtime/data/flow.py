@@ -1,6 +1,6 @@
 """The flow of rows: how many each site read, left out and used."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +39,15 @@ def make_flow(site: int | None, counts: Mapping[str, int], min_rows: int) -> Flo
         if is_withheld(counts.get(key, 0), min_rows):
             flow[key] = flow["read"] = None
     return flow
+
+
+def count_events(chunks: Iterable[Any], min_rows: int) -> int | None:
+    """Adds up each row's events, unless too few rows have one or have none."""
+    sums = [(x.sum(), (x != 0).sum(), (x == 0).sum()) for x in chunks]
+    if not sums:
+        return None
+    total, *rows = map(sum, zip(*sums, strict=True))
+    return None if any(is_withheld(x, min_rows) for x in rows) else round(total)
 
 
 def check_flow(value: Any) -> list[Flow]:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Table
 from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
-from diamond.dsl.vocabulary.partition import ByColumn, Files, Partition
+from diamond.dsl.vocabulary.partition import Files
 from diamond.dsl.vocabulary.plugins import PluginData, PluginSums
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.regime import find_regime
@@ -30,7 +30,6 @@ from diamond.dsl.vocabulary.roles import (
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import Logistic
-from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data import site_encodings
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
@@ -38,7 +37,6 @@ from diamond.runtime.data.dataset import (
     Dataset,
     GatherResults,
     LogFn,
-    format_numbering,
     no_log,
 )
 from diamond.runtime.data.limits import DataLimits, make_limits
@@ -56,8 +54,6 @@ from diamond.runtime.failures import DataError
 
 if TYPE_CHECKING:
     from diamond.runtime.data.table.open import ScannedTable
-
-MAX_LISTED_SITES = 8
 
 
 def gather_locally(function: Callable[[], Any]) -> list[Any]:
@@ -123,7 +119,9 @@ def open_scheme_data(
         if partition is None:
             data = table.open(seed, log)
         else:
-            data = _partition_table(table, partition, num_sites, seed, log)
+            from diamond.runtime.data.table.sites import partition_table
+
+            data = partition_table(table, partition, num_sites, seed, log)
     else:
         source, data = _open_other(scheme, config, root, log, limits)
         if partition is not None:
@@ -247,7 +245,10 @@ def _open_sites(
     num_sites, is_table = count_sites(scheme), isinstance(scheme.data, Table)
     opened: dict[int, Any] = {}
     own: list[Any] = [None] * num_sites
-    source = None
+    source = stats = None
+    if is_table:
+        with explain_missing_library("table", "pyarrow"):
+            from diamond.runtime.data.table import sites as tables
 
     def log_locally(text: str) -> None:
         if not text.startswith("class "):  # Only all sites together number them.
@@ -261,7 +262,7 @@ def _open_sites(
             with _name_site_in_errors(site, scheme):
                 if is_table:
                     opened[site] = _scan_table(scheme, config, root, log, limits)
-                    own[site] = opened[site].disclose()
+                    own[site] = tables.disclose(opened[site])
                     continue
                 source, data = _open_other(scheme, config, root, log_locally, limits)
                 rows = to_rows(data)
@@ -275,13 +276,20 @@ def _open_sites(
     by_process = (gather_results if has_scans else gather_locally)(scan_sites)
     check = check_scan if is_table else site_encodings.check_encoding
     scans, first = coalesce(own, by_process, check), sites[0]
+    is_whole = all(scans)
     if len(by_process) == 1:  # `explain` estimates the sites whose files are absent.
         scans = [scan or scans[first] for scan in scans]
-    stats = opened[first].merge_sites(scans) if is_table else None
+    if is_table:
+        opened = {site: tables.adopt_columns(x, scans) for site, x in opened.items()}
+        stats = tables.merge_sites(opened[first], scans, is_whole=is_whole)
     for site, data in opened.items():
         with _name_site_in_errors(site, scheme):
             site_log = log if site == first else no_log  # All have the same classes.
             if is_table:
+                for (
+                    error
+                ) in data.unmatched.values():  # The site may spell it otherwise.
+                    log(f"warning: at site {site}, {error}")
                 opened[site] = data.open(scheme.train.seed, site_log, stats)
             elif has_scans:
                 opened[site] = site_encodings.adopt_encoding(
@@ -308,31 +316,6 @@ def _find_parties(
         rank * num_devices // num_processes, (rank + 1) * num_devices // num_processes
     )
     return sorted({device // stride % axis.size for device in devices}), axis.size
-
-
-def _partition_table(
-    table: "ScannedTable", partition: Partition, num_sites: int, seed: int, log: LogFn
-) -> SiteDataset:
-    """Loads a table into memory and splits its rows among the sites."""
-    if table.is_large:
-        raise DataError(
-            f"`partition = {term_name(partition)}` cannot split a table that is large "
-            "enough to be streamed: write separate files for each site and use "
-            "`partition = files`"
-        )
-    site_of_row = None
-    if isinstance(partition, ByColumn):
-        values, site_of_row = table.factorize_column(partition.name)
-        if len(values) != num_sites:
-            raise DataError(
-                f"column `{partition.name}` has {len(values):,} distinct values for "
-                f"{num_sites} sites, expected one value per site: set the size of the "
-                f"mesh axis to {len(values)}, or use `partition = even`"
-            )
-        log("site " + format_numbering(values, "has", MAX_LISTED_SITES))
-    return partition_dataset(
-        table.open_in_memory(seed, log), partition, num_sites, site_of_row
-    )
 
 
 def _fill_site_patterns(config: Data, site: int) -> dict[str, str]:

@@ -24,6 +24,7 @@ from diamond.runtime.data.dataset import (
     Fingerprint,
     merge_dicts,
 )
+from diamond.runtime.data.flow import FLOW, Flow, check_flow
 from diamond.runtime.data.sites import (
     SiteCounts,
     SiteDataset,
@@ -51,6 +52,7 @@ class SiteSummary(TypedDict):
     counts: list[Any]
     classes: int | None
     shapes: dict[str, Any]  # the type and shape of each array in a batch
+    flow: NotRequired[list[Flow]]  # of the sites in `counts`, if a table counts it
     # Only the processes of a mesh compare their files.
     digests: NotRequired[dict[str, str]]
     checksums: NotRequired[dict[str, str]]
@@ -79,7 +81,7 @@ def summarize(
     """Returns the keys that every summary has, with only the counts that may leave."""
     is_shared = shares_class_counts(scheme)
     shapes = data.example_shapes().items()
-    return SiteSummary(
+    summary = SiteSummary(
         counts=[
             [
                 num_train,
@@ -91,6 +93,9 @@ def summarize(
         classes=data.num_classes,
         shapes={name: [x.dtype.name, list(x.shape)] for name, x in shapes},
     )
+    if flow := data.fingerprint.flow:
+        summary["flow"] = [*map(dict, flow)]
+    return summary
 
 
 def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None:
@@ -102,7 +107,9 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
         num_sites: How many sites it may count, if not only itself.
     """
     try:
-        if check_type(dict, value).keys() != {*SiteSummary.__required_keys__, *keys}:
+        if len(check_flow(check_type(dict, value).get(FLOW, []))) > num_sites + 1:
+            raise ValueError("the flow of too many sites")
+        if value.keys() - {FLOW} != {*SiteSummary.__required_keys__, *keys}:
             raise ValueError("the summary has other keys")
         if len(check_type(list, value["counts"])) not in (1, num_sites):
             raise ValueError("another number of sites")
@@ -144,6 +151,12 @@ def combine(summaries: Sequence[SiteSummary]) -> tuple[list[SiteCounts], int | N
     # A site may lack the highest classes.
     classes: list[Any] = [summary["classes"] for summary in summaries]
     return counts, None if None in classes else max(classes)
+
+
+def combine_flows(summaries: Sequence[SiteSummary | None]) -> list[Flow]:
+    """Returns the flow of each site with files of its own that has told one."""
+    told = (summary.get("flow") if summary else None for summary in summaries)
+    return [flow[0] | {"site": site} for site, flow in enumerate(told) if flow]
 
 
 def combine_local_sites(
@@ -266,5 +279,6 @@ def _combine_sites(
     fingerprints = [data.fingerprint for data in datasets.values()]
     files = merge_dicts(fingerprint.files for fingerprint in fingerprints)
     preprocessing = fingerprints[0].preprocessing
-    fingerprint = Fingerprint(digests, checksums, files, preprocessing=preprocessing)
+    flow = combine_flows(summaries)
+    fingerprint = Fingerprint(digests, checksums, files, None, preprocessing, flow)
     return SiteDataset(datasets, tuple(counts), num_classes, fingerprint)

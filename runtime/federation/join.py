@@ -17,6 +17,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.imported import get_folder
 from diamond.runtime.console.progress import Progress
+from diamond.runtime.data import format_2
 from diamond.runtime.data.imported import Listing, check_pinned
 from diamond.runtime.data.limits import DataLimits
 from diamond.runtime.failures import SetupError, explain_out_of_memory
@@ -176,8 +177,9 @@ class _Site:
 
     def _attend(self, link: Link) -> dict[str, Any]:
         link.send(Message({"kind": protocol.HELLO, "version": protocol.read_version()}))
-        self._check_offer(link.receive())
-        study = self._study = self._study or self._prepare(link)
+        self._check_offer(offer := link.receive())
+        with format_2.activate(offer.header.get("format", 2) == 2):
+            study = self._study = self._study or self._prepare(link)
         site, policies = self._identity.site, list(self.meter.policies.values())
         guard = GuardedLink(PiecewiseLink(link), study, site, policies)
         self._duties.get_history = lambda: guard.history

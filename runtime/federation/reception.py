@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Scheme, Table
+from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.imported import Listing
 from diamond.runtime.data.site_encodings import (
     check_encoding,
     compare_encodings,
     has_scans,
 )
-from diamond.runtime.data.table.scans import check_scan
+from diamond.runtime.data.table.scans import align_scan, check_scan
 from diamond.runtime.federation import protocol, summaries
 from diamond.runtime.federation.expectations import (
     EXPECT_READY,
@@ -174,6 +175,7 @@ class Reception:
                 guest.owed.expect_one_of(self._questions[0], *again)
                 header: dict[str, Any] = {"kind": protocol.SCHEME}
                 header |= {"text": self.record.scheme, "run": self.record.run}
+                header["format"] = self.record.format
                 if self.listing:
                     header["model"] = self.listing
                     guest.owed.allow(expect_fetch(self.listing))
@@ -209,8 +211,8 @@ class Reception:
             raise ValueError("sent malformed statistics") from error
         if not is_table and (difference := compare_encodings(value, others)):
             raise ValueError(difference)
-        for other, (layout, _) in others.items():
-            if value[0] != layout:
+        for other, (layout, *_) in others.items():
+            if is_table and align_scan(value, layout)[0] != layout:
                 raise ValueError(
                     f"has other columns than site {other}: {value[0]}, not {layout}"
                 )
@@ -248,6 +250,8 @@ class Reception:
         if not is_complete and now < deadline:
             return False
         substitute = values[min(values)]
+        if kind == protocol.SUMMARY:  # A report must not show it as the absent site's.
+            substitute = {key: x for key, x in substitute.items() if key != FLOW}
         self._answers[kind] = [
             values.get(s, substitute) for s in range(self._num_sites)
         ]

@@ -35,6 +35,7 @@ class Record:
         result: The run's result as JSON, once `scheme` is trained to its end.
         has_model: Whether the coordinator has the model of `result`.
         served: The sites that have the model of `result`.
+        format: The run format by whose rules the sites have described their data.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -45,6 +46,7 @@ class Record:
     result: dict[str, Any] | None = None
     has_model: bool = False
     served: list[int] = field(default_factory=list)
+    format: int = 2  # whose records lack the key
 
     def add_saved(self, step: int, history: str, best_step: int | None) -> None:
         """Records a checkpoint, and forgets those that the sites delete for it."""

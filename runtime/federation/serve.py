@@ -15,7 +15,9 @@ from typing import Any
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.checkpoints import identity
+from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
+from diamond.runtime.data import format_2
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import model_transfer, protocol
 from diamond.runtime.federation.handover import Handover
@@ -168,6 +170,7 @@ def _open_record(
         if not record.saved:
             record.gathered = {}
     if not record.gathered:
+        record.format = FORMAT_VERSION
         return record, None
     if len(record.gathered[protocol.SUMMARY]) != scheme.mesh[0].size:
         raise SetupError(
@@ -185,7 +188,10 @@ def _plan(
 ) -> Study:
     data = make_stand_in(scheme, record.gathered[protocol.SUMMARY])
     try:
-        study = plan_study(scheme, options.root, data, progress.note, is_traced=True)
+        with format_2.activate(record.format < 3):
+            study = plan_study(
+                scheme, options.root, data, progress.note, is_traced=True
+            )
     except Failure:
         if not record.saved:  # The sites may mend their data, and describe it again.
             replace(record, gathered={}).write(options.run_dir)

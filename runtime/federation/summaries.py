@@ -18,7 +18,7 @@ from diamond.dsl.vocabulary.sums import learns_by_sums
 from diamond.runtime.data import Batch, Dataset, site_summaries
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import Fingerprint
-from diamond.runtime.data.site_summaries import SiteSummary, combine
+from diamond.runtime.data.site_summaries import SiteSummary, combine, combine_flows
 from diamond.runtime.data.sites import (
     SiteCounts,
     SiteDataset,
@@ -106,7 +106,10 @@ def complete(
     sites, _ = flatten_dataset(data, scheme.train.precision)
     assert isinstance(sites, SiteDataset)
     counts, classes = combine(summaries)
-    sites = dataclasses.replace(sites, counts=tuple(counts), num_classes=classes)
+    fingerprint = dataclasses.replace(sites.fingerprint, flow=combine_flows(summaries))
+    sites = dataclasses.replace(
+        sites, counts=tuple(counts), num_classes=classes, fingerprint=fingerprint
+    )
     return restore_tree(data, sites)
 
 
@@ -117,8 +120,9 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
     shapes = {name: tuple(shape) for name, (_, shape) in layouts}
     dtypes = {name: np.dtype(getattr(ml_dtypes, x, x)) for name, (x, _) in layouts}
     counts, classes = combine(summaries)
+    flow = combine_flows(summaries)
     if not has_private_files(scheme):  # Each site has counted the same file.
-        counts = counts[: len(first["counts"])]
+        counts, flow = counts[: len(first["counts"])], first.get("flow", [])
 
     # The form of a user-defined loss is found by trying it on a batch.
     def make_batch(step: int, rows: slice) -> Batch:
@@ -129,7 +133,7 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
         }
 
     columns = {key: x for key, x in first.items() if key in (COLUMNS, "hashed")}
-    fingerprint = Fingerprint({}, preprocessing=columns)
+    fingerprint = Fingerprint({}, preprocessing=columns, flow=flow)
     template = _restore_template(first["template"])
     if template is not None and len(counts) == 1:
         held_out = make_batch(0, slice(counts[0].num_held_out))

@@ -61,6 +61,7 @@ class NewExamples(NamedTuple):
         unseen: Number of rows with a category that training lacked, by column.
         notices: Messages for the user, e.g. about skipped files.
         apply: Calls a model with the result of `read`.
+        incomplete: The rows of a table that get no prediction, since they have a gap.
     """
 
     num_examples: int
@@ -71,6 +72,7 @@ class NewExamples(NamedTuple):
     unseen: Mapping[str, int] = {}
     notices: Sequence[str] = ()
     apply: Forward = lambda model, inputs: model(inputs)
+    incomplete: Sequence[int] = ()
 
     def iter_batches(self, size: int) -> Iterator[Any]:
         """Reads all examples in order, at most `size` at a time."""
@@ -255,6 +257,7 @@ def _read_table(
     run: TrainedRun, data: Table, source: Path, ids: Sequence[str]
 ) -> NewExamples:
     # These modules need the optional pyarrow.
+    from diamond.runtime.data.table.cohort import drops_categories
     from diamond.runtime.data.table.columns import (
         list_columns,
         match_columns,
@@ -307,7 +310,12 @@ def _read_table(
     if text:
         text.survey(blocks, data, notices.append, None)
     unseen = Counter[str]()
-    parties = [read_new_rows(each, blocks, saved.kinds, unseen) for each in encoders]
+    is_current = not RunDirectory(run.directory).find_old_format()
+    drops = is_current and drops_categories(data, run.scheme.model)
+    encoded = (
+        read_new_rows(each, blocks, saved.kinds, unseen, drops) for each in encoders
+    )
+    parties, gaps = zip(*encoded, strict=True)
     # As in training, every party's features are zero-padded to a common width.
     width = max(encoder.width for encoder in encoders)
 
@@ -322,7 +330,8 @@ def _read_table(
                 column = read_strings(block.read_column(name)).fill_null("")
             texts.setdefault(name, []).extend(column.to_pylist())
     classes = preprocessing["classes"]
-    return NewExamples(len(parties[0]), read, classes, (), texts, {**+unseen}, notices)
+    examples = NewExamples(len(gaps[0]), read, classes, (), texts, {**+unseen}, notices)
+    return examples._replace(incomplete=np.flatnonzero(np.any(gaps, 0)).tolist())
 
 
 def _read_parties(run: TrainedRun, parties: Sequence[Any]) -> list[Any]:

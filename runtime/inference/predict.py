@@ -120,10 +120,26 @@ def predict_examples(
     columns = {"files": np.array(examples.files)} if examples.files else {}
     columns |= {name: np.array(texts, str) for name, texts in examples.ids.items()}
     if isinstance(loss, BinaryCrossEntropy):
-        return columns | _decode_binary_logits(outputs, np.array(class_names))
-    if isinstance(loss, CrossEntropy):
-        return columns | _decode_logits(outputs, np.array(class_names))
-    return columns | {"predictions": outputs}
+        results = _decode_binary_logits(outputs, np.array(class_names))
+    elif isinstance(loss, CrossEntropy):
+        results = _decode_logits(outputs, np.array(class_names))
+    else:
+        results = {"predictions": outputs}
+    if rows := examples.incomplete:
+        log(
+            f"{len(rows):,} of {examples.num_examples:,} rows lack an input, and get "
+            "no prediction"
+        )
+        for key in results.keys() - {"names"}:
+            results[key] = jax.tree.map(lambda x: _blank_rows(x, rows), results[key])
+    return columns | results
+
+
+def _blank_rows(array: Array, rows: Sequence[int]) -> Array:
+    """Returns a copy with NaN or an empty name in some rows."""
+    blanked = array.astype(np.float64 if array.dtype.kind in "iub" else array.dtype)
+    blanked[rows] = "" if array.dtype.kind == "U" else np.nan
+    return blanked
 
 
 def _count_nan_rows(array: Array) -> int:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, shorten
 from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.consistency import ByLoss
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
@@ -63,6 +64,8 @@ def describe_statistics(
             lines.append(f"of {_quote(name)}, {_list_names(values, 'value')}")
         if config.weight:
             lines.append(f"the sum of {_quote(config.weight)}")
+        if data.fingerprint.flow:
+            lines += _describe_cohort(config)
         subject = f"of {_quote(layout.target)}, "
         if layout.has_classes and not classes:
             lines.append(f"{subject}the classes that occur")
@@ -100,6 +103,22 @@ def describe_exchanges(scheme: Scheme, plan: Plan, passes: Passes | None) -> lis
     if any(axis in traffic.axes for traffic in plan.traffic):
         lines.append(
             "statistics of its batch, or the weight of its loss, at every step"
+        )
+    return lines
+
+
+def _describe_cohort(config: Table) -> list[str]:
+    lines = [
+        "the numbers of rows read, filtered out and incomplete, and of any events, "
+        "but none that is below a policy's `rows`",
+        "the position of each named value or class, if a file declares an order",
+    ]
+    sought = [each.column for each in config.where if isinstance(each, Among)]
+    if config.event and config.event_class is not None:
+        sought.append(config.event)
+    if sought:
+        lines.append(
+            f"which of the scheme's values occur in {_list_names(sought, 'column')}"
         )
     return lines
 

@@ -51,7 +51,9 @@ def components(term: Components, columns: Columns, tolerance: float) -> Sums:
         values = np.maximum(values[::-1], 0)
         vectors = vectors[np.argsort(order), ::-1].T[:rank]
         largest = vectors[np.arange(rank), np.abs(vectors).argmax(1)]
-        unbiased = columns.num_rows / max(columns.num_rows - 1, 1)
+        # Weights count as repeated rows, unless they add up to less than the rows.
+        count = max(columns.num_rows, gram[0, 0])
+        unbiased = count / max(count - 1, 1)
         return {
             "mean": mean,
             "components": vectors * np.sign(largest)[:, None],

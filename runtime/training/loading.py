@@ -1,7 +1,8 @@
 """Opens the data and builds the task of a session, with the user's overrides."""
 
+import contextlib
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,11 @@ from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transformer
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import count_sites, find_inter_site_axis
-from diamond.runtime.data import Dataset
+from diamond.runtime.data import Dataset, format_1, format_2
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.site_summaries import gather_site_metadata
 from diamond.runtime.data.sites import SiteDataset
@@ -32,11 +35,37 @@ from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.weights.imported import start_model
 
 
-def began_in_format_1(run_dir: Path | None, peers: Peers) -> bool:
-    """Returns whether the run keeps the readings of `data/format_1.py`."""
-    return run_dir is not None and peers.run_on_first(
-        RunDirectory(run_dir).began_in_format_1
+def find_old_format(run_dir: Path | None, peers: Peers) -> int | None:
+    """Returns 1 or 2 if the run began in that format, and so keeps its readings."""
+    return (
+        peers.run_on_first(RunDirectory(run_dir).find_old_format) if run_dir else None
     )
+
+
+@contextlib.contextmanager
+def keep_readings(old_format: int | None) -> Iterator[None]:
+    """Applies the rules of a result of `find_old_format` in the `with` block."""
+    with format_1.activate(old_format == 1), format_2.activate(bool(old_format)):
+        yield
+
+
+def keep_all_inputs(scheme: Scheme, note: LogFn) -> Scheme:
+    """Omits an `inputs = []` that stands for all columns, as checkpoints do."""
+    data = format_2.unset_empty_inputs(scheme.data, scheme.model)
+    if data != scheme.data and not find_regime(scheme.model).has_gradients:
+        note(
+            "warning: this run began when `inputs = []` took all columns, and keeps "
+            "them: train in a new directory to take none"
+        )
+    return replace(scheme, data=data)
+
+
+def collect_inputs(scheme: Scheme, data: Dataset) -> dict[str, Any]:
+    """Returns what `inputs.json` keeps of the data."""
+    inputs = dict(data.fingerprint.preprocessing)
+    if flow := data.fingerprint.flow:
+        inputs[FLOW] = flow
+    return format_2.MARKER | inputs if format_2.applies_to(scheme.data) else inputs
 
 
 def load_data(

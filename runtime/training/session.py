@@ -41,7 +41,7 @@ from diamond.dsl.vocabulary.scheme import student_of
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime import devices, targets
 from diamond.runtime.checkpoints.identity import describe_settings
-from diamond.runtime.data import Dataset, format_1
+from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.explain import (
     describe_chats,
@@ -70,7 +70,8 @@ from diamond.runtime.tasks.front_ends import collect_model_files, describe_weigh
 from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.loading import began_in_format_1, build_task, load_data
+from diamond.runtime.training import loading
+from diamond.runtime.training.loading import build_task, load_data
 from diamond.runtime.training.options import check_options, count_mesh_devices
 from diamond.runtime.weights.imported import open_imported
 from diamond.runtime.weights.pretrained_files import describe_pretrained
@@ -169,7 +170,7 @@ class Session:
         axis = find_site_axis(self.scheme)
         data = self.data
         if axis is not None and isinstance(data, SiteDataset) and self._has_sites:
-            sections.append(describe_sites(data.counts, axis.name, data.absent_sites))
+            sections.append(describe_sites(data, axis.name))
         if lines := self.list_disclosures():
             title = (
                 "what leaves a site besides its exchanges (`join` prints its own list)"
@@ -317,9 +318,9 @@ def open_session(
         )
     with fail_together(peers):
         imported = open_imported(scheme, root)
-    is_format_1 = began_in_format_1(run_dir, peers)
-    with format_1.activate(is_format_1):
-        scheme = keep_format_1_model(scheme, root, note)
+    old_format = loading.find_old_format(run_dir, peers)
+    with loading.keep_readings(old_format):
+        scheme = loading.keep_all_inputs(keep_format_1_model(scheme, root, note), note)
         data, template = load_data(
             scheme, root, user_data, peers, note, policies, user_parts
         )
@@ -352,8 +353,8 @@ def open_session(
         has_twins = False
         prepare_devices()
 
-    with wrap_value_errors(), format_1.activate(is_format_1):
-        inputs, passes = dict(data.fingerprint.preprocessing), None
+    with wrap_value_errors(), loading.keep_readings(old_format):
+        inputs, passes = loading.collect_inputs(scheme, data), None
         user_parts = user_parts.with_plugins(scheme, imported, FORMS in inputs)
         if regime.has_gradients:
             task = build_task(scheme, root, data, template, user_parts, note)

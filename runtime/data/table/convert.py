@@ -111,9 +111,8 @@ def open_text(
 
 
 def make_key(settings: object) -> str:
-    """Returns a cache key. It omits an unset `text` or `sheet`, as older ones do."""
-    text = repr(settings).replace(", sheet=None", "")
-    return make_cache_key(text.replace(", text=None)", ")").encode())
+    """Returns a cache key. A release with further settings scans once more."""
+    return make_cache_key(repr(settings).encode())
 
 
 def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:

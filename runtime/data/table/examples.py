@@ -50,7 +50,7 @@ class ClassEncoding(NamedTuple):
     Attributes:
         num_classes: Number of classes. None for regression and binary cross-entropy,
             whose models have a single output.
-        values: Sorted target value of each class. Empty if targets are used unchanged.
+        values: Target value of each class. Empty if targets are used unchanged.
     """
 
     num_classes: int | None = None
@@ -155,7 +155,7 @@ class ExampleReader:
             targets = tuple(target for target, _ in stats.target_counts)
             self.class_encoding = choose_class_encoding(
                 layout.target,
-                targets,
+                tuple(sorted(targets)),
                 loss,
                 sys.maxsize if self.is_exact else stats.num_rows,
             )
@@ -257,7 +257,7 @@ class ExampleReader:
             elif not is_checked:  # A CRC would take as long as decoding.
                 bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
                 bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()
-            is_finite = is_checked and config.missing == "refuse"
+            is_finite = is_checked and config.missing != "mean"
             inputs = self.encoder.encode(piece, numbers, is_finite=is_finite)
             batch: Batch = {"x": inputs, "y": targets}
             batch |= self._roles.read(piece, block_index, rows)
@@ -292,7 +292,9 @@ class ExampleReader:
             raise DataError(f"{block.locate(row)}: target `{name}` is not finite")
         self._roles.check_targets(block, name, numbers)
         if values and values != tuple(range(len(values))):
-            classes = np.searchsorted(np.array(values, self.dtype), numbers)
+            order = np.argsort(values)
+            ranks = np.searchsorted(np.array(values, self.dtype), numbers, sorter=order)
+            classes = order.take(ranks, mode="clip")
             # Ignored targets keep their value, so that the loss recognizes them.
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
         return numbers.astype(np.int32) if self.class_encoding.num_classes else numbers

@@ -9,6 +9,7 @@ import pyarrow.csv
 import pyarrow.json
 
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.roles import list_cohort_settings
 from diamond.runtime.data import format_1
 from diamond.runtime.data.table import text
 from diamond.runtime.data.table.dialect import SEPARATORS, Dialect, read_text
@@ -20,7 +21,8 @@ def applies_to(config: Table) -> bool:
     """Returns whether these rules apply. A setting that they lack ends them."""
     dialect = config.encoding, config.separator, config.header, config.quotes
     values = config.decimal, config.dates, config.target_type, *config.missing_values
-    return format_1.is_active() and all(x is None for x in (*dialect, *values))
+    is_active = format_1.is_active() and not list_cohort_settings(config)
+    return is_active and all(x is None for x in (*dialect, *values))
 
 
 def make_dialect(first_chunk: bytes) -> Dialect:

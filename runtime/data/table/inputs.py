@@ -6,7 +6,6 @@ statistics that were computed for training, so new rows are encoded identically.
 """
 
 import dataclasses
-import functools
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.models import HASH_BYTES
@@ -99,7 +99,7 @@ class InputEncoder(NamedTuple):
                 row = pc.index(column.is_null(), True).as_py()
                 raise DataError(
                     f"{block.locate(row)}: column `{name}` has a missing category: set "
-                    "`missing = mean`, or exclude the column"
+                    "`missing = mean` or `drop`, or exclude the column"
                 )
             if self.is_hashed:
                 matrices.append(_hash_categories(name, column)[:, None])
@@ -138,12 +138,15 @@ class InputEncoder(NamedTuple):
         problem = f"contains a value that is not finite in fp{8 * numbers.itemsize}"
         if self.config.missing == "refuse" and not is_refused.any():
             is_refused = ~is_finite
-            problem = "has a missing value: set `missing = mean`, or exclude the column"
+            problem = (
+                "has a missing value: set `missing = mean` or `drop`, or exclude it"
+            )
         if is_refused.any():
             row, feature_index = np.argwhere(is_refused)[0]
             name = self.layout.find_column(feature_index)
             raise DataError(f"{block.locate(row)}: column `{name}` {problem}")
-        means = np.array(self.stats.means, numbers.dtype)
+        # Under `drop` only new rows have gaps, and their outputs are discarded.
+        means = np.array(self.stats.means or 1.0, numbers.dtype)
         np.copyto(numbers, means, where=~is_finite)
 
 
@@ -177,7 +180,8 @@ def read_new_rows(
     blocks: Sequence[RowBlock],
     kinds: Mapping[str, str],
     unseen: Counter[str],
-) -> OneHotRows:
+    needs_categories: bool,
+) -> tuple[OneHotRows, NDArray[np.bool_]]:
     """Encodes rows for inference. Categories unseen in training are encoded as zeros.
 
     Args:
@@ -185,6 +189,10 @@ def read_new_rows(
         blocks: The new rows, with their categories as they are stored.
         kinds: How training read each column. Empty for a run of format 1.
         unseen: Is increased by the number of unseen values in each column.
+        needs_categories: Whether training left out the rows without a category.
+
+    Returns:
+        All rows, and a mask of those with a gap that training would have left out.
 
     Raises:
         DataError: If an input column has invalid values.
@@ -227,10 +235,12 @@ def read_new_rows(
         unseen[name] += pc.sum(pc.invert(is_known), min_count=0).as_py()
         return column
 
-    rows = [
-        encoder.encode(
-            block, layout.read_numbers(block), functools.partial(read_names, block)
-        )
-        for block in blocks
-    ]
-    return OneHotRows(encoder, np.concatenate(rows))
+    rows, gaps, drops = [], [], encoder.config.missing == "drop"
+    for block in blocks:
+        numbers = layout.read_numbers(block)
+        columns = {name: read_names(block, name) for name in layout.categories}
+        gaps.append(np.isnan(numbers).any(axis=1) & drops)
+        for column in columns.values() if drops or needs_categories else ():
+            gaps[-1] |= column.is_null().to_numpy()
+        rows.append(encoder.encode(block, numbers, columns.__getitem__))
+    return OneHotRows(encoder, np.concatenate(rows)), np.concatenate(gaps)

@@ -176,7 +176,8 @@ def join_tables(
 
     # Round 1: find the keys that all parties have.
     def open_party(party: int) -> tuple[PartyFiles, tuple[list[str], list[str]]]:
-        own = dataclasses.replace(config, files=config.files.replace(PARTY, str(party)))
+        pattern = config.files.replace(PARTY, str(party))
+        own = dataclasses.replace(config, files=pattern, inputs=config.inputs or None)
         files = _open_files(own, root, loss, key, log)
         names = list(list_columns(files.blocks))
         if not files.blocks[0].file.is_format_1:
@@ -372,7 +373,7 @@ def _select_party_columns(
         matches = match_columns(patterns, itertools.chain(*column_names), setting)
         return tuple(name for name in matches if name in column_names[party])
 
-    inputs = match_local(config.inputs, "inputs")
+    inputs = match_local(config.inputs or (), "inputs")
     categories = match_local(config.categories, "categories")
     # Test `config.inputs`, not `inputs`: if the patterns match only other parties'
     # columns, this party must not fall back to using all of its columns.
@@ -381,7 +382,9 @@ def _select_party_columns(
     columns = [name for name in column_names[party] if name in selection]
     if not columns:
         raise DataError("no input columns; each party needs at least one")
-    return dataclasses.replace(config, inputs=inputs, categories=categories), columns
+    return dataclasses.replace(
+        config, inputs=inputs or None, categories=categories
+    ), columns
 
 
 def _to_json_values(column: pa.ChunkedArray) -> list[Any]:

@@ -204,7 +204,7 @@ def _choose_numeric_inputs(
     # A model would memorize a patient ID or a date, so such columns are inputs only if
     # `inputs` names them explicitly.
     reserved = {target, *roles.values(), *categories}
-    if config.inputs:
+    if config.inputs is not None:
         matches = match_columns(config.inputs, kinds, "inputs")
         inputs = [name for name in matches if name not in categories]
         if target in inputs:
@@ -214,7 +214,7 @@ def _choose_numeric_inputs(
             )
     else:
         inputs = [name for name in named if name not in reserved]
-    if not inputs and not categories:
+    if not (inputs or categories or config.inputs == ()):
         raise DataError(f"the table has no input columns, only the target `{target}`")
     for name in inputs:
         if kinds[name] not in ({"numbers"}, {"vectors"}):

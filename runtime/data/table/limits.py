@@ -6,15 +6,23 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally, find_usual_values
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table.columns import list_columns, read_strings
+from diamond.runtime.data.table.columns import (
+    list_columns,
+    make_row_reader,
+    read_strings,
+)
+from diamond.runtime.data.table.conditions import mark_values
 from diamond.runtime.data.table.layout import list_roles
 from diamond.runtime.data.table.open import ScannedTable, scan_table
 from diamond.runtime.data.table.source import RowBlock, find_table_files
 from diamond.runtime.data.table.stats import make_held_out_mask, read_weights
+from diamond.runtime.data.table.values import format_value
 from diamond.runtime.failures import DataError
 
 
@@ -30,18 +38,23 @@ def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> Scanned
     table = scan_table(config, root, scheme.train.loss, log, scheme.model)
     used, names = table.layout.names, list(list_columns(table.blocks))
     path = table.blocks[0].file.path
-    limits.check_columns(path, [*used, *list_roles(config).values()], names)
+    tested = [condition.column for condition in config.where]
+    limits.check_columns(path, [*used, *tested, *list_roles(config).values()], names)
     if all(policy.columns is None for policy in limits.policies):
         _check_header(table, used)
     if limits.min_rows > 1 or limits.min_train_rows:
         _check_rows(table, limits)
-    return table
+    if limits.min_rows > 1 and config.where:
+        _check_conditions(table, limits)
+    if limits.min_rows > 1 and table.cohort.is_weighted and table.stats.counts:
+        _check_weighted_means(table, limits)
+    return table._replace(min_rows=limits.min_rows)
 
 
 def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
     """Refuses to send column names that may be the values of a row."""
     config = table.config
-    named = {config.target, *config.inputs, *config.categories}
+    named = {config.target, *(config.inputs or ()), *config.categories}
     for block in table.blocks:
         line = block.file.dialect.header if block.file.dialect else 0
         if (config.header or line > 1) and not named.issuperset(used):
@@ -59,7 +72,8 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
     # Probabilities do not leave.
     if layout.has_classes and not table.has_probabilities:
         named.append(layout.target)
-    sparse = [i for i, count in enumerate(stats.counts) if 0 < count < stats.num_train]
+    full = np.inf if table.cohort.is_weighted else stats.num_train
+    sparse = [i for i, count in enumerate(stats.counts) if 0 < count < full]
     read_row, minimum = table.make_row_reader(), limits.min_departures
     tally = RowTally(limits.min_rows, read_row)
     # The rows that have another number than nearly all others, or lack a category.
@@ -105,6 +119,60 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
             raise limits.refuse_departures(f"{where}: `{layout.find_column(cell)}`")
         subject = f"{where}: sums would single out the rows without `{cell}`, which are"
         raise limits.refuse_rows(subject, "fill in the column, or delete those rows")
+
+
+def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
+    """Refuses a filter that differs from a simpler one in too few rows of a site.
+
+    The difference of the two runs' sums would be the sums of those rows.
+    """
+    cohort, partition, start = table.cohort, table.config.partition, 0
+    tally = RowTally(limits.min_rows, make_row_reader(cohort.blocks))
+    for block in cohort.blocks:
+        sites: Any = [(None, np.arange(block.num_rows))]
+        if isinstance(partition, ByColumn):
+            sites = list(_group_rows(block, partition.name)[1])
+        for subject, mask in _iter_differences(table, block):
+            for site, rows in sites:
+                if mask[rows].any():
+                    tally.add((subject, site), start + rows[mask[rows]])
+        start += block.num_rows
+    for subject, _ in tally.list_small():
+        raise limits.refuse_rows(
+            f"`{table.config.files}`: {subject}",
+            "a run without it would give those rows away, so change or remove it",
+        )
+
+
+def _iter_differences(
+    table: ScannedTable, block: RowBlock
+) -> Iterator[tuple[str, Any]]:
+    """Yields the rows on which the filter, a condition or one of its values decides."""
+    failures, has_gap, _ = table.cohort.judge(block)
+    num_failures = failures.sum(axis=0)
+    yield "`where` leaves out", (num_failures > 0) & ~has_gap & ~failures[-1]
+    for index, condition in enumerate(table.config.where):
+        name = f"`{condition.column}` in condition {index + 1} of `where`"
+        decides = (num_failures == failures[index]) & ~has_gap
+        yield f"{name} alone leaves out", decides & failures[index]
+        for value in condition.values if isinstance(condition, Among) else ():
+            has_value = mark_values(block, condition.column, [value])
+            subject = f"the value `{format_value(value)}` of {name}"
+            yield f"{subject} occurs in", has_value  # Others learn whether it does.
+            yield f"{subject} decides on", has_value & decides
+
+
+def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
+    """Refuses a mean that is that of a few heavy rows, by Kish's effective size."""
+    totals, squares = np.array(table.stats.counts), np.zeros(table.layout.numeric_width)
+    for block, _, is_train, _ in _iter_blocks(table):
+        weights = read_weights(block, str(table.config.weight)) * is_train
+        shares = np.isfinite(table.layout.read_numbers(block)) * weights[:, None]
+        squares += ((shares / np.where(totals, totals, 1)) ** 2).sum(axis=0)
+    for feature in np.flatnonzero(squares * (limits.min_rows - 0.5) > 1):
+        name = table.layout.find_column(feature)
+        subject = f"given the weights, the mean of `{name}` has the equivalent of"
+        raise limits.refuse_rows(subject, "choose more even weights")
 
 
 def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:

@@ -6,23 +6,21 @@ a federated run (replicas with separate files) can merge their statistics, so th
 of them scale features and number classes identically.
 """
 
-import functools
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
+from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
 from diamond.dsl.vocabulary.models import Clicks, Model
-from diamond.dsl.vocabulary.regime import find_model_entry, find_regime, has_clusters
+from diamond.dsl.vocabulary.regime import find_model_entry, has_clusters
+from diamond.dsl.vocabulary.roles import list_cohort_settings
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.data import format_1
+from diamond.runtime.data import format_1, format_2
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     NO_TARGET,
@@ -32,12 +30,14 @@ from diamond.runtime.data.dataset import (
     format_classes,
     no_log,
 )
+from diamond.runtime.data.flow import Flow, count_events, make_flow
 from diamond.runtime.data.imported import find_folder
-from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table.columns import make_row_reader, read_strings
+from diamond.runtime.data.table.cohort import Cohort, choose_rows, find_unmatched
+from diamond.runtime.data.table.columns import make_row_reader, read_numbers
+from diamond.runtime.data.table.conditions import mark_values
 from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.doubts import list_name_doubts, list_row_doubts
-from diamond.runtime.data.table.examples import ExampleReader, choose_class_encoding
+from diamond.runtime.data.table.examples import ExampleReader
 from diamond.runtime.data.table.inputs import InputEncoder, OneHotRows
 from diamond.runtime.data.table.layout import (
     ColumnLayout,
@@ -45,9 +45,14 @@ from diamond.runtime.data.table.layout import (
     count_row_bytes,
     is_unnamed,
 )
+from diamond.runtime.data.table.levels import (
+    Declaration,
+    list_declarations,
+    order_levels,
+)
 from diamond.runtime.data.table.pieces import make_exact
 from diamond.runtime.data.table.reading import Reading, open_table
-from diamond.runtime.data.table.roles import RoleReader, number_clusters
+from diamond.runtime.data.table.roles import RoleReader, number_clusters, read_events
 from diamond.runtime.data.table.source import (
     RowBlock,
     count_rows,
@@ -60,11 +65,12 @@ from diamond.runtime.data.table.stats import (
     HeldOutSplit,
     TableStats,
     check_stats,
-    merge_stats,
+    make_held_out_mask,
     scan_rows,
 )
 from diamond.runtime.data.table.stream import StreamedTable, thin_held_out
 from diamond.runtime.data.table.text_column import TextColumn, open_text_column
+from diamond.runtime.data.table.values import format_value, select_names
 from diamond.runtime.failures import DataError
 
 # Tables above this many bytes are streamed. Streaming shuffles differently, so changing
@@ -79,7 +85,7 @@ class ScannedTable(NamedTuple):
         config: Table settings: files, column roles and batch size.
         root: Directory that file names are relative to.
         loss: Training loss, which determines whether targets are classes.
-        blocks: Row blocks of all files.
+        blocks: Row blocks of all files, with the rows in use.
         layout: Input and target columns.
         split: Selection of the held-out rows.
         stats: Column statistics of this table alone.
@@ -89,6 +95,11 @@ class ScannedTable(NamedTuple):
         limit: The most values of a category, which tells how the model takes them:
             one-hot, as indices (`MAX_CODES`), or `HASHED`.
         text: The column of texts, with its tokenizer, which no scan includes.
+        model: The scheme's model.
+        cohort: How the rows were chosen.
+        unmatched: Result of `find_unmatched`.
+        declarations: The orders of values in the files.
+        min_rows: The fewest rows that a policy allows behind a count.
     """
 
     config: Table
@@ -103,6 +114,11 @@ class ScannedTable(NamedTuple):
     is_large: bool = False
     limit: int = MAX_CATEGORIES
     text: TextColumn | None = None
+    model: Model | None = None
+    cohort: Cohort = Cohort(Table(""))
+    unmatched: Mapping[int, str] = {}
+    declarations: Sequence[Declaration] = ()
+    min_rows: int = 1
 
     def open(self, seed: int, log: LogFn, stats: TableStats | None = None) -> Dataset:
         """Builds the dataset, with `x` as `[batch, features or tokens]` and scalar `y`.
@@ -118,7 +134,7 @@ class ScannedTable(NamedTuple):
         """
         if not self.is_large:
             return self.open_in_memory(seed, log, stats)
-        reader = self._make_reader(stats or self.stats, log)
+        reader = self._make_reader(stats or self.settle_stats(), log)
         # Class counts describe this site only, so they use the local statistics.
         class_counts = reader.count_classes(self.stats.target_counts)
         return StreamedTable(reader, self.config.batch, seed, class_counts)
@@ -127,7 +143,7 @@ class ScannedTable(NamedTuple):
         self, seed: int, log: LogFn, stats: TableStats | None = None
     ) -> ArrayDataset:
         """Like `open`, but reads all rows into memory, whatever the table's size."""
-        reader = self._make_reader(stats or self.stats, log)
+        reader = self._make_reader(stats or self.settle_stats(), log)
         results = map_in_threads(reader.read, range(len(self.blocks)))
         batches, masks = zip(*results, strict=True)
         is_held_out = np.concatenate(masks)
@@ -151,6 +167,52 @@ class ScannedTable(NamedTuple):
             dtypes={name: x.dtype for name, x in reader.make_empty_batch().items()},
         )
 
+    @property
+    def orders_levels(self) -> bool:
+        """Whether values are ordered by their meaning, and do not just sort as text."""
+        is_stated = bool(self.config.levels) or self.config.event_class is not None
+        has_references = find_model_entry(self.model).has_references
+        return is_stated or (has_references and not format_2.applies_to(self.config))
+
+    def settle_stats(self, *, is_whole: bool = True) -> TableStats:
+        """Returns `stats` with levels in order. If `is_whole`, they cover all sites.
+
+        Raises:
+            DataError: If they do, and yet no row has a value that the scheme states.
+        """
+        if is_whole and self.unmatched:
+            raise DataError(self.unmatched[min(self.unmatched)])
+        if not self.orders_levels:
+            return self.stats
+        return order_levels(
+            self.stats, self.layout, self.config, self.declarations, is_whole=is_whole
+        )
+
+    def iter_events(self, classes: Sequence[Any]) -> Iterator[NDArray[Any]]:
+        """Yields each row's number of events by blocks, if the model has events."""
+        entry, target = find_model_entry(self.model), self.layout.target
+        events, baseline = classes[-1:], getattr(self.model, "baseline", None)
+        if baseline is not None and select_names([baseline], map(format_value, events)):
+            events = classes[:1]
+        for block in self.blocks:
+            if self.config.event:
+                yield read_events(block, self.config)
+            elif entry.amount == "count":
+                counts = read_numbers(block.read_column(target), np.float64)
+                yield np.nan_to_num(counts, posinf=0, neginf=0)  # refused when read
+            elif entry.has_references and len(classes) == 2:
+                yield mark_values(block, target, events)
+
+    def _count_flow(self, classes: Sequence[Any]) -> Flow:
+        num_rows, num_train = self.stats[:2]
+        counts = {"held_out": num_rows - num_train, "used": num_train}
+        flow = make_flow(0, {**self.cohort.left_out, **counts}, self.min_rows)
+        events = (
+            x[~make_held_out_mask(index, self.blocks[index], self.config, self.split)]
+            for index, x in enumerate(self.iter_events(classes))
+        )
+        return flow | {"events": count_events(events, self.min_rows)}
+
     def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
         check_stats(stats, self.config, self.layout, self.limit)
         has_codes = self.limit == MAX_CODES
@@ -164,6 +226,10 @@ class ScannedTable(NamedTuple):
             self.reading,
             self.roles,
         )
+        is_study = reader.is_exact or list_cohort_settings(self.config)
+        if is_study and not format_2.applies_to(self.config):
+            flow = self._count_flow(reader.class_encoding.values)
+            reader.fingerprint = replace(reader.fingerprint, flow=[flow])
         # The result of learning by sums names its classes, and shows no indices.
         if reader.class_encoding.values and not reader.is_exact:
             log(format_classes(reader.class_encoding.values))
@@ -188,76 +254,9 @@ class ScannedTable(NamedTuple):
             and all(0 <= target <= 1 for target in targets)
         )
 
-    def disclose(self) -> tuple[ColumnLayout, TableStats]:
-        """Returns what other sites need of this table to encode their rows alike.
-
-        Raises:
-            DataError: If the targets are no classes, so that they need not leave.
-        """
-        targets = tuple(target for target, _ in self.stats.target_counts)
-        if not all(isinstance(each, str) or np.isfinite(each) for each in targets):
-            raise DataError(f"the target `{self.layout.target}` is not finite")
-        if self.has_probabilities:
-            targets = (0.0, 0.5, 1.0)  # says no more than that
-        elif len(targets) > 2:  # Fewer may be what other sites make valid.
-            # Whether a class index is plausible depends on the rows of all sites.
-            choose_class_encoding(self.layout.target, targets, self.loss, sys.maxsize)
-        # Others need only know whether a class is trained on, to warn if none does.
-        counts = dict(self.stats.target_counts)
-        is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
-        return self.layout, self.stats._replace(target_counts=is_trained)
-
-    def merge_sites(self, scans: Sequence[Any]) -> TableStats:
-        """Merges the statistics of all sites.
-
-        Args:
-            scans: Each site's result of `disclose`, possibly after a JSON round trip,
-                or None for a site that takes no part.
-
-        Raises:
-            DataError: If the sites have different columns.
-        """
-        present = {i: lists_to_tuples(scan) for i, scan in enumerate(scans) if scan}
-        first_site, (first_layout, _) = next(iter(present.items()))
-        for site, (layout, stats) in present.items():
-            fields = zip(ColumnLayout._fields, layout, first_layout, strict=True)
-            for name, actual, expected in fields:
-                if actual != expected:
-                    raise DataError(
-                        f"the columns of site {site} differ from those of site "
-                        f"{first_site}: `{name}` is {actual}, expected {expected}"
-                        + ("; set `target_type`" if name == "has_text_target" else "")
-                    )
-            if bool(TableStats._make(stats).counts) != bool(self.stats.counts):
-                raise DataError(f"site {site} sent other statistics than are needed")
-        site_stats = (TableStats._make(stats) for _, stats in present.values())
-        return functools.reduce(merge_stats, site_stats)
-
     def make_row_reader(self) -> Callable[[int], str]:
         """Returns a function from a row's index to a text that equal rows share."""
         return make_row_reader(self.blocks)
-
-    def factorize_column(self, name: str) -> tuple[list[str], Integers]:
-        """Returns a column's sorted distinct values and each row's index into them.
-
-        Raises:
-            DataError: If the column has missing values.
-        """
-        chunks = []
-        for block in self.blocks:
-            column = read_strings(block.read_column(name))
-            if column.null_count:
-                raise DataError(
-                    f"{block.file.path}: column `{name}` has missing values"
-                )
-            chunks += column.chunks
-        column = pa.chunked_array(chunks)
-        values = column.unique().to_pylist()
-        # Sort numeric IDs by value, so that "9" precedes "10".
-        are_numbers = all(value.isdecimal() for value in values)
-        values.sort(key=int if are_numbers else None)
-        codes = pc.index_in(column, value_set=pa.array(values))
-        return values, codes.to_numpy().astype(np.int64)
 
 
 def scan_table(
@@ -275,7 +274,8 @@ def scan_table(
     Raises:
         DataError: If a file is unreadable, or a column is missing or has a wrong type.
     """
-    regime = find_regime(model)
+    config, entry = format_2.unset_empty_inputs(config, model), find_model_entry(model)
+    regime = entry.regime
     is_exact, has_codes = regime.precision == "fp64", isinstance(model, Factors)
     limit = MAX_CODES if has_codes else MAX_CATEGORIES
     limit = HASHED if isinstance(model, Clicks) else limit
@@ -289,6 +289,9 @@ def scan_table(
     layout = choose_columns(blocks, chosen, loss)
     for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
         log(f"warning: {doubt}")
+    blocks, cohort = choose_rows(blocks, config, layout, model, log)
+    if cohort.left_out:  # The targets may have become classes.
+        layout = choose_columns(blocks, chosen, loss)
     is_format_1 = blocks[0].file.is_format_1
     num_rows = int(count_rows(blocks).sum())
     num_bytes = num_rows * count_row_bytes(layout.numeric_width)
@@ -297,15 +300,20 @@ def scan_table(
         num_bytes += num_rows * text.row_bytes
     # A category takes one number in memory, and these have a limit of their own.
     category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
-    build = functools.partial(ScannedTable, config, root, loss, blocks, layout)
-    roles = RoleReader(
-        config, (), "time" if config.event else find_model_entry(model).amount
-    )
+    roles = RoleReader(config, (), "time" if config.event else entry.amount)
     if config.group and has_clusters(model):
         roles = roles._replace(clusters=number_clusters(blocks, config.group))
-    build = functools.partial(
-        build, reading=reading, roles=roles, limit=limit, text=text
-    )
+
+    def build(
+        split: HeldOutSplit, stats: TableStats, is_large: bool = False
+    ) -> ScannedTable:
+        parts = config, root, loss, blocks, layout, split, stats, reading, roles
+        unmatched = find_unmatched(cohort, blocks, log)
+        table = ScannedTable(*parts, is_large, limit, text, model, cohort, unmatched)
+        if not table.orders_levels:
+            return table
+        return table._replace(declarations=list_declarations(blocks, layout, stats))
+
     if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
         table = build(*scan_rows(blocks, config, layout, limit))
         if is_format_1 and not any(block.file.is_converted for block in blocks):
@@ -319,7 +327,8 @@ def scan_table(
 
     # The batch size does not affect the result and is excluded from the key.
     form = "hashed" if limit == HASHED else has_codes
-    settings = replace(config, batch=1), loss, is_format_1, is_exact, form
+    rules = is_format_1, format_2.applies_to(config), is_exact
+    settings = replace(config, batch=1), loss, rules, form
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
     return build(HeldOutSplit(*split_fields), TableStats(*stats_fields), is_large=True)

@@ -15,13 +15,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from diamond.dsl.diagnostics.wording import did_you_mean, shorten
+from diamond.dsl.vocabulary.cohort import Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.runtime.data.dataset import LogFn, fold_name
 from diamond.runtime.data.table import format_1
-from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text, may_contain
+from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text
 from diamond.runtime.data.table.columns import (
-    TEXT_ADVICE,
     choose_labels,
     classify_type,
     list_columns,
@@ -31,26 +31,22 @@ from diamond.runtime.data.table.columns import (
 )
 from diamond.runtime.data.table.dialect import Hints
 from diamond.runtime.data.table.digests import load_or_compute
+from diamond.runtime.data.table.forms import (
+    ADVICE,
+    SETTINGS,
+    choose_form,
+    examine_column,
+    list_decided,
+)
 from diamond.runtime.data.table.layout import is_unnamed, list_roles, may_have_classes
 from diamond.runtime.data.table.source import (
     RowBlock,
-    map_in_threads,
     open_blocks,
 )
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
 CODE = r"^\s*0\d|[%$€£¥]"  # would parse as a number, but is a name of a class
-SETTINGS = {"numbers": "decimal", "times": "dates"}
-# Each is a way out of a value that does not fit its column.
-ADVICE = {
-    "input": "add the column to `categories` or leave it out of `inputs`" + TEXT_ADVICE,
-    "target": "use `cross_entropy` for classes (by sums, `logistic`)",
-    "time": "write times as in `2024-03-31 14:30`",
-    **{role: f"choose another `{role}`" for role in ("weight", "offset", "exposure")},
-    "event": "name the value that is the event in `event_class`",
-    "new": "write it as in training",
-}
 
 
 class Reading(NamedTuple):
@@ -68,18 +64,6 @@ class Reading(NamedTuple):
     forms: Mapping[str, str] = {}
 
 
-class _Evidence(NamedTuple):
-    """What the text of a column says about its form.
-
-    Attributes:
-        misfits: For each form that does not fit, the block, row and text of a value.
-        ambiguous: The same for a value that differs between the forms.
-    """
-
-    misfits: dict[str, tuple[RowBlock, int, str]]
-    ambiguous: tuple[RowBlock, int, str] | None = None
-
-
 def open_table(
     config: Table, root: Path, loss: Loss, log: LogFn
 ) -> tuple[list[RowBlock], Reading]:
@@ -91,7 +75,8 @@ def open_table(
     roles = list_roles(config) | ({"target": config.target} if config.target else {})
     if config.key is not None:
         roles["key"] = config.key
-    named = (*roles.values(), *config.inputs, *config.categories)
+    tested = [condition.column for condition in config.where]
+    named = (*tested, *roles.values(), *(config.inputs or ()), *config.categories)
     hints = _make_hints(config, [name for name in named if "*" not in name])
     hints = hints._replace(is_format_1=format_1.applies_to(config))
     blocks = open_blocks(root, config.files, log, hints)
@@ -109,14 +94,16 @@ def open_table(
     blocks = _unify_names(blocks, hints.names)
     columns = list_columns(blocks)
     if config.key is None:  # else other parties may have these columns
+        match_columns(tested, columns, "where")
         for role, name in roles.items():
             match_columns([name], columns, role)
     names = select_columns(config.categories, columns)
     others = [n for n in columns if n not in roles.values() and not is_unnamed(n)]
-    inputs = select_columns(config.inputs, columns) if config.inputs else others
+    inputs = others if config.inputs is None else select_columns(config.inputs, columns)
     inputs = [name for name in inputs if name != config.key and not config.text]
     # Later roles take precedence. A name can be made from a number, but not vice versa.
-    uses = {name: "name" for name in (*names, *roles.values()) if name in columns}
+    uses = dict.fromkeys(tested, "name") | _list_ranges(config)
+    uses |= {name: "name" for name in (*names, *roles.values()) if name in columns}
     uses |= {name: "input" for name in inputs if name not in names}
     coded = () if isinstance(config.event_class, str) else ("event",)
     for role in ("text", *coded, "offset", "exposure", "weight", "time", "target"):
@@ -134,6 +121,26 @@ def open_table(
     else:
         reading = decide()
     return _apply(blocks, reading, config), reading
+
+
+def decide_ranges(blocks: list[RowBlock], config: Table) -> dict[str, ColumnType]:
+    """Returns how `within` reads its columns, even those that are categories too."""
+    types, uses = blocks[0].file.types, _list_ranges(config)
+    if names := {name: x for name, x in uses.items() if types[name].kind not in FORMS}:
+        raw = _apply(blocks, Reading(), config)
+        typed = _apply(raw, _decide(raw, names, config, False), config)
+        types = {**types, **typed[0].file.types}
+    return {name: types[name] for name in uses}
+
+
+def _list_ranges(config: Table) -> dict[str, str]:
+    return {
+        each.column: "time"
+        if isinstance(each.minimum or each.maximum, str)
+        else "range"
+        for each in config.where
+        if isinstance(each, Within)
+    }
 
 
 def open_new_rows(
@@ -167,12 +174,14 @@ def open_new_rows(
     require_columns(blocks, hints.names)
     kinds = {config.text: "text"} if config.text else dict.fromkeys(numbers, "numbers")
     blocks = choose_labels(blocks, kinds, config, has_classes=False)
-    evidence = {name: _examine(blocks, name, "numbers", config) for name in numbers}
+    evidence = {
+        name: examine_column(blocks, name, "numbers", config) for name in numbers
+    }
     # Another separator suggests another country, where `1,234` means something else.
     separators = {each[1] for each in saved.dialects}
     is_alike = all(each[1] in separators for each in _list_dialects(blocks))
     known = {*saved.forms.values()} & {*FORMS["numbers"]} if is_alike else set()
-    known |= _list_decided(evidence.values())
+    known |= list_decided(evidence.values())
     forms = {}
     for name in numbers:
         default = config.decimal or (saved.forms.get(name) if is_alike else None)
@@ -180,7 +189,7 @@ def open_new_rows(
         ambiguous = evidence[name].ambiguous
         if not saved.kinds and ambiguous and "," not in ambiguous[2]:
             marks = marks or {"point"}  # the only mark in format 1
-        if form := _choose_form(name, "numbers", "new", evidence[name], marks):
+        if form := choose_form(name, "numbers", "new", evidence[name], marks):
             forms[name] = form
     return _apply(blocks, Reading((), kinds, forms), config), blocks
 
@@ -250,12 +259,12 @@ def _decide(
             kinds[name] = "names"
             continue
         kinds[name] = "numbers"
-        evidence[name] = _examine(
+        evidence[name] = examine_column(
             blocks if "text" in stored else (), name, "numbers", config
         )
         is_numeric = len(evidence[name].misfits) < 2
         if use == "time" and not (is_numeric and "times" not in stored):
-            times = _examine(blocks, name, "times", config)
+            times = examine_column(blocks, name, "times", config)
             rows = [misfit[1] for misfit in evidence[name].misfits.values()]
             if len(times.misfits) < 2 or not max(rows, default=0):
                 kinds[name], evidence[name] = "times", times
@@ -264,11 +273,11 @@ def _decide(
         if may_name and not is_numeric:
             kinds[name] = "names"
             del evidence[name]
-    forms, decided = {}, _list_decided(evidence.values())
+    forms, decided = {}, list_decided(evidence.values())
     for name, found in evidence.items():
         kind, use = kinds[name], uses[name]
         setting, likely = getattr(config, SETTINGS[kind]), decided & {*FORMS[kind]}
-        if form := _choose_form(name, kind, use, found, likely, setting):
+        if form := choose_form(name, kind, use, found, likely, setting):
             forms[name] = form
     return Reading(_list_dialects(blocks), kinds, forms)
 
@@ -301,99 +310,3 @@ def _refuse_clocks_among_dates(blocks: Sequence[RowBlock], name: str) -> None:
             f"{block.locate(row)}: column `{name}` has `{shorten(text)}`, a time of "
             f"day, among dates: {ADVICE['time']}"
         )
-
-
-def _examine(
-    blocks: Sequence[RowBlock], name: str, kind: str, config: Table
-) -> _Evidence:
-    """Parses the text of a column in both forms of a kind."""
-    misfits: dict[str, tuple[RowBlock, int, str]] = {}
-
-    def examine(block: RowBlock) -> _Evidence:
-        texts, own = block.read_column(name), {}
-        parsed: list[pa.ChunkedArray] = []
-        for form in FORMS[kind]:
-            is_same = kind == "numbers" and parsed and not may_contain(texts, b".,")
-            if form in misfits or is_same:
-                continue
-            column_type = ColumnType(kind, form, config.missing_values)
-            # The first rows mostly rule a form out, which saves parsing the rest.
-            for sample in (texts[:100], texts):
-                values = column_type.convert(sample)
-                if values.null_count:
-                    is_given = column_type.strip(sample).is_valid()
-                    row = pc.index(pc.and_(values.is_null(), is_given), True).as_py()
-                    if row >= 0:
-                        own[form] = (block, row, texts[row].as_py().strip())
-                        break
-            else:
-                parsed.append(values)
-        row = pc.index(pc.not_equal(*parsed), True).as_py() if len(parsed) == 2 else -1
-        return _Evidence(own, (block, row, texts[row].as_py()) if row >= 0 else None)
-
-    ambiguous = None
-    with_text = [block for block in blocks if is_text(block.file.find_type(name))]
-    apply = map_in_threads if len(with_text) > 1 else map
-    for found in apply(examine, with_text):
-        misfits |= found.misfits | misfits
-        ambiguous = ambiguous or found.ambiguous
-    return _Evidence(misfits, ambiguous)
-
-
-def _list_decided(evidence: Iterable[_Evidence]) -> set[str]:
-    """Returns the forms that are the only one to fit some column."""
-    misfits = [set(each.misfits) for each in evidence if len(each.misfits) == 1]
-    pairs = [set(forms) for forms in FORMS.values()]
-    return {form for m in misfits for pair in pairs if m < pair for form in pair - m}
-
-
-def _choose_form(
-    name: str,
-    kind: str,
-    use: str,
-    evidence: _Evidence,
-    likely: set[str],
-    setting: str | None = None,
-) -> str | None:
-    """Returns the form of a column, or None if all forms give the same values."""
-    misfits, ambiguous = evidence
-    forms = [form for form in FORMS[kind] if setting in (None, form)]
-    fitting = [form for form in forms if form not in misfits]
-    if not fitting:
-        # Blame the form that fits for longest, since it is probably the intended one.
-        block, row, text = max(
-            (misfits[form] for form in forms),
-            key=lambda m: (m[0].is_held_out, m[0].file.path, m[0].first_row + m[1]),
-        )
-        cell = ColumnType(kind).strip(pa.chunked_array([[text]]))
-        subject = f"the target `{name}`" if use == "target" else f"column `{name}`"
-        if any(not ColumnType(kind, f).convert(cell).null_count for f in FORMS[kind]):
-            source = f"`{SETTINGS[kind]}` says" if setting else "its other values"
-            raise DataError(
-                f"{block.locate(row)}: {subject} has `{shorten(text)}`, which is "
-                f"written otherwise than {source}: write all {kind} in one way"
-            )
-        raise DataError(
-            f"{block.locate(row)}: {subject} contains text, `{shorten(text)}`, "
-            f"expected {kind}: correct or delete it, list it in `missing_values`, or "
-            + ADVICE[use]
-        )
-    if len(fitting) == 1:
-        return fitting[0]
-    if ambiguous is None:
-        return None
-    block, row, text = ambiguous
-    is_point = kind == "numbers" and "," not in text
-    # Points set off thousands only where commas are decimal, and do not separate.
-    if is_point and not (block.file.dialect and block.file.dialect.separator == ";"):
-        likely = likely or {"point"}
-    if len(likely) == 1:
-        return min(likely)
-    choices = (f"`{SETTINGS[kind]} = {form}`" for form in FORMS[kind])
-    advice = f"set {' or '.join(choices)}"
-    if use == "new":
-        advice = "write it without a mark for thousands, or with another decimal place"
-    raise DataError(
-        f"{block.locate(row)}: `{shorten(text)}` in column `{name}` can be read in two "
-        f"ways: {advice}"
-    )

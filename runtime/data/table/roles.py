@@ -96,7 +96,7 @@ def read_events(block: RowBlock, config: Table) -> NDArray[np.bool_]:
         return np.asarray(codes == (1 if value is None else value))
     column = read_strings(read_complete(block, name))
     names = column.unique().to_pylist()
-    events = select_names(value, names)
+    events = select_names([value], names)
     # `None` is a likely word for no event.
     doubtful = {*map(fold_name, (*MISSING_WORDS, "?", value))} - {"none"}
     if unclear := [x for x in names if x not in events and fold_name(x) in doubtful]:

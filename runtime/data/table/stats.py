@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.data import format_2
 from diamond.runtime.data.sampling import make_fast_permutation
 from diamond.runtime.data.table.columns import (
     ColumnKind,
@@ -64,11 +65,12 @@ class TableStats(NamedTuple):
     Attributes:
         num_rows: Number of rows, including held-out rows.
         num_train: Number of training rows.
-        counts: Number of finite training values of each numeric feature.
+        counts: Number of finite training values of each numeric feature. For a model
+            that learns by sums it is their weight, and the moments are weighted too.
         means: Training mean of each numeric feature.
         sum_squares: Sum of squared deviations from that mean.
-        categories: Sorted distinct values of each categorical column.
-        target_counts: Sorted pairs of a target value and its number of training rows.
+        categories: Ordered distinct values of each categorical column.
+        target_counts: Ordered pairs of a target value and its number of training rows.
         total_weight: Sum of the example weights of the training rows.
     """
 
@@ -129,7 +131,7 @@ def read_split_keys(block: RowBlock, config: Table) -> NDArray[np.float64]:
             row = pc.index(column.is_null(), True).as_py()
             raise DataError(
                 f"{block.locate(row)}: column `{name}` has missing values: fill them "
-                "in, or delete these rows"
+                "in, or set `missing = drop`"
             )
         if config.group:
             return hash_values(column)
@@ -177,6 +179,7 @@ def scan_rows(
 
     skipped = () if _needs_means(config) else layout.numbers
     columns = [n for n in (*layout.names, config.weight) if n and n not in skipped]
+    for_sums = blocks[0].file.is_exact and not format_2.applies_to(config)
     width = len(columns) + (0 if skipped else layout.numeric_width)
 
     def scan(index: int) -> TableStats:
@@ -185,7 +188,7 @@ def scan_rows(
         return functools.reduce(
             merge_stats,
             (
-                _scan_block(x, config, layout, is_train[rows], limit)
+                _scan_block(x, config, layout, is_train[rows], limit, for_sums)
                 for x, rows in pieces
             ),
         )
@@ -226,17 +229,33 @@ def _needs_means(config: Table) -> bool:
 
 
 def _scan_block(
-    block: RowBlock, config: Table, layout: ColumnLayout, is_train: Mask, limit: int
+    block: RowBlock,
+    config: Table,
+    layout: ColumnLayout,
+    is_train: Mask,
+    limit: int,
+    for_sums: bool,
 ) -> TableStats:
     numbers = np.empty((0, 0), np.float64)
     if _needs_means(config):
         numbers = layout.read_numbers(block)[is_train].astype(np.float64)
     is_finite = np.isfinite(numbers)  # infinities are rejected later
-    counts = is_finite.sum(axis=0).astype(np.float64)
+    shares: NDArray[Any] = is_finite
+    total_weight = 0.0
+    if config.weight:
+        weights = read_weights(block, config.weight)[is_train]
+        total_weight = float(weights.sum(dtype=np.float64))
+        if for_sums and numbers.size:
+            shares = is_finite * weights[:, None]
+    counts = shares.sum(axis=0).astype(np.float64)
     numbers = np.where(is_finite, numbers, 0)
-    means = numbers.sum(axis=0) / np.maximum(counts, 1)
+    means = (shares * numbers).sum(axis=0) / np.where(counts, counts, 1)
+    if for_sums:  # A constant's mean must be exact, or the rounding would be fitted.
+        lowest = numbers.min(axis=0, where=is_finite, initial=np.inf)
+        highest = numbers.max(axis=0, where=is_finite, initial=-np.inf)
+        means = np.where(lowest == highest, lowest, means)
     # Center on the block's mean, since E[x^2] - E[x]^2 suffers from cancellation.
-    sum_squares = (np.where(is_finite, numbers - means, 0) ** 2).sum(axis=0)
+    sum_squares = (shares * (numbers - means) ** 2).sum(axis=0)
     categories = [
         {} if limit == HASHED else _count_values(block, name, "text", limit, is_train)
         for name in layout.categories
@@ -245,10 +264,6 @@ def _scan_block(
     if layout.has_classes:
         kind: ColumnKind = "text" if layout.has_text_target else "numbers"
         target_counts = _count_values(block, layout.target, kind, MAX_CLASSES, is_train)
-    total_weight = 0.0
-    if config.weight:
-        weights = read_weights(block, config.weight)[is_train]
-        total_weight = float(weights.sum(dtype=np.float64))
     return TableStats(
         num_rows=block.num_rows,
         num_train=int(is_train.sum()),
@@ -274,7 +289,7 @@ def merge_stats(a: TableStats, b: TableStats) -> TableStats:
     """
     counts_a, counts_b = np.array(a.counts), np.array(b.counts)
     counts = counts_a + counts_b
-    fraction_b = counts_b / np.maximum(counts, 1)
+    fraction_b = counts_b / np.where(counts, counts, 1)
     delta = np.subtract(b.means, a.means)
     means = np.array(a.means) + delta * fraction_b
     sum_squares = (

@@ -28,14 +28,22 @@ def format_value(value: Value) -> str:
     return value if isinstance(value, str) else str(value).lower().removesuffix(".0")
 
 
-def select_names(value: Value, names: Iterable[str]) -> list[str]:
-    """Returns the names that mean a value. A number has several spellings.
+def list_meanings(name: str) -> set[Value | None]:
+    """Returns the values that a name stands for: its text, number and date."""
+    return {name, parse_number(name), MIDNIGHT.sub("", name)}
+
+
+def normalize_value(value: Value) -> Value:
+    """Composes the accents of a text, as is done with the names in a column."""
+    return unicodedata.normalize("NFC", value) if isinstance(value, str) else value
+
+
+def select_names(values: Iterable[Value], names: Iterable[str]) -> list[str]:
+    """Returns the names that mean one of some values. A number has several spellings.
 
     Example:
-        >>> select_names(2, ["02", "2.0", "3"]), select_names("02", ["02", "2.0"])
+        >>> select_names([2], ["02", "2.0", "3"]), select_names(["02"], ["02", "2.0"])
         (['02', '2.0'], ['02'])
     """
-    if not isinstance(value, str):
-        return [name for name in names if parse_number(name) == value]
-    text = unicodedata.normalize("NFC", value)
-    return [name for name in names if text in (name, MIDNIGHT.sub("", name))]
+    wanted = set(map(normalize_value, values))
+    return [name for name in names if list_meanings(name) & wanted]

@@ -2,7 +2,6 @@
 
 import csv
 import json
-import re
 from dataclasses import replace
 
 import numpy as np
@@ -28,7 +27,6 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.runtime.data import DataError, open_data
 from diamond.runtime.data.open_scheme import open_scheme_data
-from diamond.runtime.data.paths import make_cache_key
 from diamond.runtime.data.table import convert, source, text_column
 from diamond.runtime.data.table import open as opening
 from diamond.runtime.inference.new_examples import read_new_examples
@@ -260,7 +258,6 @@ def test_new_texts_are_tokenized_from_the_run_alone(tmp_path, encode):
     ).tolist() == encode(typed)
 
 
-def test_caches_from_before_text_keep_their_keys():
-    settings = Table("a.csv"), source.NO_HINTS
-    before = re.sub(r", text=\w+", "", repr(settings))
-    assert convert.make_key(settings) == make_cache_key(before.encode())
+def test_a_cache_key_depends_on_all_of_a_name():
+    tables = Table("a.csv", "(y)"), Table("a.csv", "(y, text=None)")
+    assert len(set(map(convert.make_key, tables))) == 2

@@ -1,0 +1,80 @@
+"""Legality rules for the settings that choose a table's rows, inputs and levels."""
+
+import datetime
+from collections.abc import Iterator
+
+from diamond.dsl.legality.finding import Finding
+from diamond.dsl.vocabulary.cohort import Among, Order, Within
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.regime import find_model_entry
+from diamond.dsl.vocabulary.roles import list_cohort_settings
+from diamond.dsl.vocabulary.scheme import Scheme
+
+
+def check_cohort(scheme: Scheme) -> Iterator[Finding]:
+    """Checks a table's terms, and that the model and a `key` can do with them."""
+    table, entry = scheme.data, find_model_entry(scheme.model)
+    if not isinstance(table, Table):
+        return
+    for setting in ("where", "levels"):
+        for term in getattr(table, setting):
+            for message, advice in _find_problems(term, table):
+                yield Finding("D058", message, ("data", setting), help=advice)
+    # A model that learns by sums may yet come from Python.
+    has_gradients = scheme.model is not None and entry.regime.has_gradients
+    for name in list_cohort_settings(table):
+        if table.key is not None:
+            other, advice = "a `key`", "remove it, and prepare each party's file"
+        elif has_gradients and name not in ("where", "missing"):
+            other, advice = "gradient descent", "use a model that learns by sums"
+        else:
+            continue
+        setting = "missing = drop" if name == "missing" else name
+        message = f"`{setting}` cannot be used with {other}"
+        yield Finding("D050", message, ("data", name), help=advice, is_unbuilt=True)
+    if table.inputs != () or table.text:
+        return
+    if has_gradients:
+        yield Finding(
+            "D181",
+            "under gradient descent, `inputs = []` takes all otherwise unused columns",
+            ("data", "inputs"),
+            help="remove it; for categories alone, name one of them in `inputs` too",
+            severity="warning",
+        )
+    elif entry.name and not (entry.has_references or table.categories):
+        message = f"`inputs = []` leaves `{entry.name}` no column"
+        advice = "name some, or remove `inputs` to take all"
+        yield Finding("D179", message, ("data", "inputs"), help=advice)
+
+
+def _find_problems(
+    term: Within | Among | Order, table: Table
+) -> Iterator[tuple[str, str]]:
+    """Yields what is wrong with a term, and a way out."""
+    name = f"`{term.column}`"
+    if isinstance(term, Order):
+        ordered = [each.column.casefold() for each in table.levels]
+        if table.event_class is not None and table.target and not table.event:
+            ordered.append(table.target.casefold())
+        if ordered.count(term.column.casefold()) > 1:
+            yield f"{name} is ordered twice", "keep one `order` or `event_class`"
+    if not isinstance(term, Within):
+        if not term.values:
+            yield f"the `values` of {name} are empty", "list one or more"
+        return
+    bounds = [x for x in (term.minimum, term.maximum) if x is not None]
+    try:
+        has_dates = any(isinstance(x, str) for x in bounds)
+        ends = [
+            datetime.date.fromisoformat(str(x)).toordinal() if has_dates else float(x)
+            for x in bounds
+        ]
+    except ValueError:
+        advice = 'write numbers without quotes, or dates such as "2024-03-31"'
+        yield f"the bounds of {name} are neither numbers nor dates", advice
+        return
+    if not ends:
+        yield f"the range of {name} has no bound", "add `minimum` or `maximum`"
+    elif ends[0] > ends[-1]:
+        yield f"the `minimum` of {name} exceeds its `maximum`", "swap them"

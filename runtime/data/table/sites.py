@@ -1,0 +1,199 @@
+"""Tables at several sites: merges the scans of separate files, or deals out one."""
+
+import functools
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.partition import ByColumn, Partition
+from diamond.dsl.vocabulary.tables import term_name
+from diamond.runtime.data.dataset import LogFn, format_numbering, no_log
+from diamond.runtime.data.flow import Flow, count_events, make_flow
+from diamond.runtime.data.partition import partition_dataset
+from diamond.runtime.data.sampling import Integers
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.table.columns import read_strings
+from diamond.runtime.data.table.examples import choose_class_encoding
+from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.open import ScannedTable, lists_to_tuples, scan_table
+from diamond.runtime.data.table.roles import mark_names
+from diamond.runtime.data.table.scans import align_scan
+from diamond.runtime.data.table.stats import TableStats, merge_stats
+from diamond.runtime.failures import DataError
+
+MAX_LISTED_SITES = 8
+
+
+def disclose(table: ScannedTable) -> tuple[Any, ...]:
+    """Returns what other sites need of this table to encode their rows alike.
+
+    Raises:
+        DataError: If the targets are no classes, so that they need not leave.
+    """
+    targets = tuple(target for target, _ in table.stats.target_counts)
+    if not all(isinstance(each, str) or np.isfinite(each) for each in targets):
+        raise DataError(f"the target `{table.layout.target}` is not finite")
+    if table.has_probabilities:
+        targets = (0.0, 0.5, 1.0)  # says no more than that
+    elif len(targets) > 2:  # Fewer may be what other sites make valid.
+        # Whether a class index is plausible depends on the rows of all sites.
+        choose_class_encoding(table.layout.target, targets, table.loss, sys.maxsize)
+    # Others need only know whether a class is trained on, to warn if none does.
+    counts = dict(table.stats.target_counts)
+    is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
+    scan = table.layout, table.stats._replace(target_counts=is_trained)
+    remarks = list(table.unmatched), table.declarations
+    return (*scan, remarks) if any(remarks) else scan
+
+
+def adopt_columns(table: ScannedTable, scans: Sequence[Any]) -> ScannedTable:
+    """Returns a table with its columns in the order and case of the first site's."""
+    layout = ColumnLayout(*lists_to_tuples(next(filter(None, scans))[0]))
+    aligned, _ = lists_to_tuples(align_scan((table.layout, table.stats), layout))
+    if table.layout == layout or aligned != layout:
+        return table
+    inputs = *layout.numbers, *layout.categories
+    config = replace(table.config, inputs=inputs, categories=layout.categories)
+    again = scan_table(config, table.root, table.loss, no_log, table.model)
+    return again._replace(min_rows=table.min_rows)
+
+
+def merge_sites(
+    table: ScannedTable, scans: Sequence[Any], *, is_whole: bool
+) -> TableStats:
+    """Merges the statistics of all sites.
+
+    Args:
+        table: That of a local site.
+        scans: Each site's result of `disclose`, possibly after a JSON round trip, or
+            None for a site that takes no part.
+        is_whole: Whether each site has sent its own.
+
+    Raises:
+        DataError: If the sites have different columns, or none has a stated value.
+    """
+    present = {site: scan for site, scan in enumerate(scans) if scan}
+    first_site = min(present)
+    first_layout = lists_to_tuples(present[first_site][0])
+    site_stats, declarations, unmatched = [], [], table.unmatched
+    for site, scan in present.items():
+        layout, stats = lists_to_tuples(align_scan(scan, first_layout))
+        fields = zip(ColumnLayout._fields, layout, first_layout, strict=True)
+        for name, actual, expected in fields:
+            if actual != expected:
+                advice = "name the common ones in `inputs` and `categories`"
+                raise DataError(
+                    f"the columns of site {site} differ from those of site "
+                    f"{first_site}: `{'inputs' if name == 'numbers' else name}` is "
+                    f"{actual}, expected {expected}; "
+                    + ("set `target_type`" if name == "has_text_target" else advice)
+                )
+        site_stats.append(TableStats._make(stats))
+        if bool(site_stats[-1].counts) != bool(table.stats.counts):
+            raise DataError(f"site {site} sent other statistics than are needed")
+        lacks, declared = scan[2] if len(scan) > 2 else ((), ())
+        unmatched = {key: error for key, error in unmatched.items() if key in lacks}
+        declarations += declared
+    pooled = table._replace(
+        stats=functools.reduce(merge_stats, site_stats),
+        declarations=declarations,
+        unmatched=unmatched,
+    )
+    return pooled.settle_stats(is_whole=is_whole)
+
+
+def partition_table(
+    table: ScannedTable, partition: Partition, num_sites: int, seed: int, log: LogFn
+) -> SiteDataset:
+    """Loads a table into memory and splits its rows among the sites."""
+    if table.is_large:
+        raise DataError(
+            f"`partition = {term_name(partition)}` cannot split a table that is large "
+            "enough to be streamed: write separate files for each site and use "
+            "`partition = files`"
+        )
+    values, site_of_row = list[str](), None
+    if isinstance(partition, ByColumn):
+        values, site_of_row = _factorize_column(table, partition.name)
+        if len(values) != num_sites:
+            raise DataError(
+                f"column `{partition.name}` has {len(values):,} distinct values for "
+                f"{num_sites} sites, expected one value per site: set the size of the "
+                f"mesh axis to {len(values)}, or use `partition = even`"
+            )
+        log("site " + format_numbering(values, "has", MAX_LISTED_SITES))
+    data = partition_dataset(
+        table.open_in_memory(seed, log), partition, num_sites, site_of_row
+    )
+    if table.roles.clusters:
+        _check_clusters(table.config, np.concatenate(table.roles.clusters), data)
+    if not data.fingerprint.flow:
+        return data
+    flow = _count_flows(table, data, values)
+    return replace(data, fingerprint=replace(data.fingerprint, flow=flow))
+
+
+def _factorize_column(table: ScannedTable, name: str) -> tuple[list[str], Integers]:
+    """Returns a column's sorted distinct values and each row's index into them.
+
+    Raises:
+        DataError: If the column has missing values.
+    """
+    chunks = []
+    for block in table.blocks:
+        column = read_strings(block.read_column(name))
+        if column.null_count:
+            raise DataError(f"{block.file.path}: column `{name}` has missing values")
+        chunks += column.chunks
+    column = pa.chunked_array(chunks)
+    values = column.unique().to_pylist()
+    # Sort numeric IDs by value, so that "9" precedes "10".
+    are_numbers = all(value.isdecimal() for value in values)
+    values.sort(key=int if are_numbers else None)
+    codes = pc.index_in(column, value_set=pa.array(values))
+    return values, codes.to_numpy().astype(np.int64)
+
+
+def _check_clusters(config: Table, clusters: Integers, data: Any) -> None:
+    """Refuses a group at two sites, which would count as two clusters."""
+    own = [np.unique(clusters[site.train_rows]) for site in data.datasets.values()]
+    if np.bincount(np.concatenate(own)).max() > 1:
+        raise DataError(
+            f"the `partition` puts rows of one `{config.group}` at several sites, but "
+            "clustered errors need each group at one: partition by files or by a "
+            "column that keeps groups together"
+        )
+
+
+def _count_flows(table: ScannedTable, data: Any, values: Sequence[str]) -> list[Flow]:
+    """Counts the rows of each site, whose value in a partition's column is given."""
+    cohort, partition = table.cohort, table.config.partition
+    left_out = [Counter[str]() for _ in data.datasets]
+    if isinstance(partition, ByColumn) and cohort.left_out:
+        for block in cohort.blocks:
+            verdict = cohort.judge(block)
+            column = read_strings(block.read_column(partition.name))
+            for site, value in enumerate(values):
+                left_out[site] += verdict.count(mark_names(column, [value]))
+    by_block = list(table.iter_events(data.fingerprint.preprocessing["classes"]))
+    events = [np.concatenate(by_block)] if by_block else []
+    flows = []
+    for site, own in data.datasets.items():
+        counts = {"held_out": len(own.held_out_rows), "used": len(own.train_rows)}
+        flow = make_flow(site, {**left_out[site], **counts}, table.min_rows)
+        flow["events"] = count_events(
+            (x[own.train_rows] for x in events), table.min_rows
+        )
+        flows.append(flow)
+    if rest := Counter(cohort.left_out) - sum(left_out, Counter[str]()):
+        flows.append(
+            make_flow(None, rest, table.min_rows) | {"events": 0 if events else None}
+        )
+    return flows
