@@ -10,6 +10,7 @@ from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.imported import get_folder
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import GatherResults, LogFn, no_log
+from diamond.runtime.data.limits import make_limits
 from diamond.runtime.data.open_scheme import gather_locally, open_scheme_data
 from diamond.runtime.data.site_encodings import has_scans
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
@@ -61,6 +62,8 @@ class SiteSetup:
         has_scan = has_scans(scheme)
 
         def check(study: Study) -> None:
+            if passes := study.session.passes:
+                passes.hold_to(make_limits(scheme, self.root, self._list_policies()))
             total = study.estimate_sent_bytes()
             check_run(study.session.scheme, self.policies.values(), total)
 
@@ -94,10 +97,11 @@ class SiteSetup:
         preflight(study.session, self.note, self._num_sites)
         return study
 
+    def _list_policies(self) -> list[Policy]:
+        # The scheme must not lower the default of `rows`.
+        return [*self.policies.values(), *([] if self.has_own_policy else [Policy()])]
+
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
-        policies = list(self.policies.values())
-        if not self.has_own_policy:  # The scheme must not lower the default of `rows`.
-            policies.append(Policy())
         with wrap_value_errors():
             return open_scheme_data(
                 self.scheme,
@@ -106,7 +110,7 @@ class SiteSetup:
                 self._num_sites,
                 note,
                 gather,
-                policies,
+                self._list_policies(),
             )
 
     def _preview(self) -> Preview:

@@ -121,17 +121,14 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
     return algorithm._replace(done=done or has_settled)
 
 
-def make_passes(
-    scheme: Scheme, data: Dataset, note: LogFn, *, has_policy: bool
-) -> tuple[Scheme, Passes]:
+def make_passes(scheme: Scheme, data: Dataset, note: LogFn) -> tuple[Scheme, Passes]:
     """Binds a scheme's model to its data, and shortens the run to what it may need."""
     columns = describe_columns(scheme, data)
     if isinstance(scheme.model, Logistic) and not columns.classes:
         raise ValueError("`logistic` needs targets that are the indices of classes")
     num_devices = math.prod(axis.size for axis in scheme.mesh)
     model, seed = make_sums(scheme, columns), scheme.train.seed
-    # A policy has counted all rows, and a sample may have only one of a rare value.
-    passes = Passes(model, columns, data, num_devices, seed, may_sample=not has_policy)
+    passes = Passes(model, columns, data, num_devices, seed)
     if model.measure is None and count_held_out(data):
         note("warning: the model has no `measure`, so `held_out` rows go unused")
     steps = min(scheme.train.steps, model.max_passes or scheme.train.steps)

@@ -20,9 +20,11 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import ALL_ROWS, ROLES, GatherResults
+from diamond.runtime.data.limits import DataLimits
 from diamond.runtime.data.open_scheme import gather_locally
 from diamond.runtime.data.sites import SiteCounts, SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.sums.cells import check_cells
 from diamond.runtime.sums.contract import (
     LOSS,
     Arrays,
@@ -67,7 +69,6 @@ class Passes:
         data: The opened data. Devices without a site of their own share it.
         num_devices: The size of the mesh.
         seed: For the initial parameters.
-        may_sample: Whether a rough pass may leave out rows.
 
     Attributes:
         shapes: The shape of each statistic.
@@ -86,10 +87,8 @@ class Passes:
         data: Dataset,
         num_devices: int,
         seed: int,
-        *,
-        may_sample: bool,
     ) -> None:
-        self._may_sample = may_sample
+        self._min_rows: int | None = None  # of a policy
         self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
         self._start = _to_arrays(sums.init(seed), "`init`")
         width = len(columns.features)
@@ -108,6 +107,16 @@ class Passes:
         fields = (getattr(data, field.name) for field in dataclasses.fields(data))
         self.data = PassDataset(*fields, shape=(num_devices, size))  # type: ignore[misc]
         self.task = self._make_task(size)
+
+    def hold_to(self, limits: DataLimits | None) -> None:
+        """Applies the local sites' policies, or raises `DataError`."""
+        if limits is None:
+            return
+        self._min_rows = limits.min_rows
+        for site, data in self.data.datasets.items():
+            if site not in self.data.absent_sites:
+                model = limits.scheme.model
+                check_cells(model, self.columns, data, site, limits.min_rows)
 
     def step(
         self,
@@ -169,6 +178,7 @@ class Passes:
 
     def _sum_shard(self, params: Arrays, shard: int) -> Any:
         def summarize(rows: StudyRows) -> Any:
+            rows.min_rows = self._min_rows or 1
             sums = self.sums.statistics(params, rows)
             if {k: np.shape(x) for k, x in sums.items()} != self.shapes:
                 raise FitError(
@@ -187,7 +197,8 @@ class Passes:
             blocks = join_blocks(list_blocks(data, self._chunk_rows, 0, 1))
         else:  # The site's first device has all of its rows.
             blocks = []
-        is_rough = self._may_sample and self.sums.is_rough(params)
+        # A policy has counted all rows, and a sample may have only one of a rare value.
+        is_rough = self._min_rows is None and self.sums.is_rough(params)
         return add_up(summarize, data, blocks, is_rough)
 
     def _split(self, vector: Any) -> Iterator[tuple[str, Any]]:

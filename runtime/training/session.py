@@ -49,6 +49,7 @@ from diamond.runtime.data.explain import (
     describe_reading,
     describe_sites,
 )
+from diamond.runtime.data.limits import make_limits
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_arrays import FORMS
@@ -367,8 +368,9 @@ def open_session(
                 "loss, optimizer or metrics from Python: omit them"
             )
         else:
-            has_policy = bool(policies or scheme.policy)
-            scheme, passes = make_passes(scheme, data, note, has_policy=has_policy)
+            scheme, passes = make_passes(scheme, data, note)
+            with fail_together(peers):
+                passes.hold_to(make_limits(scheme, root, policies))
             data, task = passes.data, passes.task
             inputs[COLUMNS] = passes.columns._asdict()
         inputs |= describe_pretrained(scheme, root, inputs.get("tokenizer"), note)

@@ -1,0 +1,90 @@
+"""A policy holds for each cell that the sums of a site would show."""
+
+import itertools
+
+import pyarrow as pa
+import pyarrow.csv
+import pytest
+
+from diamond.dsl.load import load_text
+from diamond.runtime.failures import DataError
+from diamond.runtime.training.session import open_session
+from tests.helpers.islands import fp64 as fp64
+
+pytestmark = pytest.mark.usefixtures("fp64")
+LEVELS = {"arm": "ab", "sex": (1, 2), "died": (0, 1), "stage": "xy"}
+DATA = "target = died; inputs = [age, sex]; categories = [arm]"
+
+
+def open_study(folder, model, data=DATA, *, count, policy="", **cell):
+    """Opens two sites with 8 rows in all cells, but `count` in `cell` of site 1."""
+    crossed = 8 * list(itertools.product(*LEVELS.values()))
+    rows = [
+        dict(zip(LEVELS, values, strict=True), age=20 + index / 2, days=1 + index)
+        for index, values in enumerate(crossed)
+    ]
+    inside = [row for row in rows if cell.items() <= row.items()]
+    kept = [row for row in rows if row not in inside[count:]]
+    for site, own in enumerate((rows, kept)):
+        pyarrow.csv.write_csv(pa.Table.from_pylist(own), folder / f"site{site}.csv")
+    text = f"""
+        model {model}
+        data table {{ files = "site{{site}}.csv"; partition = files
+                      held_out = 0; {data} }}
+        mesh {{ site = 2 }}; replicas over site {{ }}; policy {{ {policy} }}
+    """
+    return open_session(load_text(text)[0], folder, engine=None)
+
+
+@pytest.mark.parametrize(
+    ("model", "data", "cell", "message"),
+    [
+        ("logistic { }", DATA, {"arm": "a", "died": 0}, "`arm=a` with `died=0`"),
+        ("logistic { }", DATA, {"arm": "b", "sex": 1}, "`arm=b` with `sex=1`"),
+        ("linear { }", DATA, {"sex": 2, "died": 1}, "`died=1` with `sex=2`"),
+        ("linear { }", DATA, {"died": 1}, "of `died=1`:"),
+        ("components { }", "inputs = [sex, died]", {"sex": 1, "died": 0}, "`sex=1`"),
+        (  # No sum is sent for this cell of references, but the others give it away.
+            "logistic { terms = [interaction(columns = [arm, stage])] }",
+            "target = died; inputs = [age]; categories = [arm, stage]",
+            {"arm": "a", "stage": "x", "died": 1},
+            "`arm=a` with `died=1` with `stage=x`",
+        ),
+        (
+            "logistic { terms = [interaction(columns = [arm, sex])] }",
+            DATA,
+            {"arm": "a", "sex": 1, "died": 1},
+            "`arm=a` with `died=1` with `sex=1`",
+        ),
+    ],
+)
+def test_a_small_cell_is_refused(tmp_path, model, data, cell, message):
+    with pytest.raises(DataError, match=f"site 1: .*{message}"):
+        open_study(tmp_path, model, data, count=4, **cell)
+    assert open_study(tmp_path, model, data, count=4, policy="rows = 2", **cell).passes
+
+
+@pytest.mark.parametrize("count", [0, 5])
+def test_an_empty_cell_and_a_full_one_pass(tmp_path, count):
+    assert open_study(tmp_path, "logistic { }", count=count, arm="a", died=0).passes
+
+
+@pytest.mark.parametrize(
+    "term",
+    [
+        "bands(column = age, edges = [83])",
+        "spline(column = age, knots = [83, 90, 99])",
+        "spline(column = age, knots = [0, 10, 20.25])",
+        "spline(column = age, knots = [40, 40.2, 40.4, 40.6, 40.8])",
+    ],
+)
+def test_a_term_cannot_single_out_the_oldest_or_the_youngest(tmp_path, term):
+    with pytest.raises(DataError, match=r"single out.*`age"):
+        open_study(tmp_path, f"logistic {{ terms = [{term}] }}", count=128)
+
+
+def test_a_model_needs_three_rows_for_each_coefficient(tmp_path):
+    model = "linear { terms = [powers(column = age, degree = 6)] }"
+    with pytest.raises(DataError, match="site 1 has 20 rows for 7 coefficients"):
+        open_study(tmp_path, model, "target = days; inputs = [age]", count=20)
+    assert open_study(tmp_path, model, "target = days; inputs = [age]", count=21).passes
