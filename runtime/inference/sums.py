@@ -27,6 +27,7 @@ from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.sums.build import make_sums
 from diamond.runtime.sums.columns import COLUMNS, read_columns
 from diamond.runtime.sums.contract import Arrays, Columns, Records
+from diamond.runtime.sums.design import Design
 from diamond.runtime.sums.passes import IS_DONE
 
 BATCH_SIZE = 8192
@@ -53,8 +54,11 @@ class SumsPredictor:
 
     def __init__(self, run: TrainedRun) -> None:
         with wrap_value_errors():
-            self.columns = read_columns(run.read_preprocessing())
-            self.model = make_sums(run.scheme, self.columns)
+            self._columns = read_columns(run.read_preprocessing())
+            self.model = make_sums(run.scheme, self._columns)
+        # Those that the table and the exported arrays have, after `terms`.
+        terms = getattr(run.scheme.model, "terms", ())
+        self.columns = Design(terms, self._columns).columns if terms else self._columns
         start, saved = self.model.init(run.scheme.train.seed), run.tensors
         if not isinstance(run.scheme.model, PluginSums):  # Format 2 stores fewer.
             saved = {**start, **saved}
@@ -73,7 +77,7 @@ class SumsPredictor:
             raise InvalidSchemeError(
                 "the model cannot predict: give `sums` a `predict`"
             )
-        width, batches = len(self.columns.features), []
+        width, batches = len(self._columns.features), []
         with jax.enable_x64(True), jax.default_device(jax.devices("cpu")[0]):
             predict = jax.jit(self.model.predict)
             for batch in examples.iter_batches(BATCH_SIZE):

@@ -85,9 +85,10 @@ def plot_survival(
             dashes = LINE_STYLES[index % len(LINE_STYLES)]  # for print in grey
             ax.step(x, survival, where="post", linestyle=dashes, **colour)
             ax.fill_between(x, lower, upper, step="post", alpha=0.15, lw=0, **colour)
-            for row in (row for row in rows if row["time"] in times):
-                count = format_cell(row["at_risk"])
-                below.text(row["time"], index, count, ha="center", va="center")
+            at_risk = {row["time"]: row["at_risk"] for row in rows}
+            for time in times:  # A curve ends when no row is left.
+                count = format_cell(at_risk.get(time, 0))
+                below.text(time, index, count, ha="center", va="center")
         ax.set(xticks=times, ylim=(0, 1.02), ylabel="survival (95% CI)")
         ax.set_xlabel(time_name, parse_math=False)
         ax.tick_params(labelbottom=True)

@@ -80,7 +80,8 @@ def _describe_training(
 
     def plot(metric: str, path: Path) -> None:
         with contextlib.suppress(SetupError):  # Nothing is logged yet.
-            if len({point.value for point in read_curve(run_dir, metric).points}) > 1:
+            points = read_curve(run_dir, metric).points
+            if len({x.step for x in points}) > 1 and any(x.value for x in points):
                 plot_runs([run_dir], path, metric=metric)
 
     yield Section("Training", format_records([summary]), draw=partial(plot, "loss"))

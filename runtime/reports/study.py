@@ -21,7 +21,8 @@ REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
 }
-TITLES = {"log_rank": "Log-rank test"}
+TITLES = {"log_rank": "Log-rank test", "medians": "Median survival, with its 95% CI"}
+SPELLINGS = {"aic": "AIC", "auroc": "AUROC", "r": "R"}
 
 
 def describe_findings(findings: Findings) -> Iterator[Section]:
@@ -43,9 +44,19 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
             yield _describe_survival(records, findings.columns.target)
         elif name not in ("covariance", "warnings"):
             title = TITLES.get(name, name.capitalize())
-            yield Section(title, format_records(records))
+            yield Section(title, format_records(list(map(_spell_statistic, records))))
     if notes:
         yield Section("Notes", notes=[format_cell(row["note"]) for row in notes])
+
+
+def _spell_statistic(record: dict[str, Any]) -> dict[str, Any]:
+    if record.keys() != {"statistic", "value"}:
+        return record
+    name, value = record["statistic"], record["value"]
+    return {
+        "statistic": " ".join(SPELLINGS.get(word, word) for word in name.split("_")),
+        "value": _format_p_value(value) if name.endswith("p_value") else value,
+    }
 
 
 def _group(records: Records, key: str) -> dict[Any, Records]:
@@ -63,6 +74,7 @@ def describe_flow(flow: Records) -> Section:
     """Returns each site's counts, and those totals of which no part is withheld."""
     counts = {key: [row[key] for row in flow] for key in flow[0] if key != "site"}
     totals = {key: None if None in x else sum(x) for key, x in counts.items()}
+    flow = [row | {"site": "none"} if row["site"] is None else row for row in flow]
     table = format_records([*flow, {"site": "all", **totals}] if flow[1:] else flow)
     is_partial = any(UNKNOWN in row for row in table) or None in counts["read"]
     note = "Counts that are not shown were withheld, or are not known here."
@@ -134,6 +146,8 @@ def _describe_coefficients(
         elif ratio:  # Its exponential is an odds or a rate, and no ratio.
             text = ""
         table.append([format_cell(name), *numbers, text, p_value])
+    if not has_errors:
+        table = [row[:2] + row[3:4] if ratio else row[:2] for row in table]
     outcome = " = ".join(filter(None, [findings.columns.target, class_name]))
     draw = partial(plot_forest, estimates, heading, bool(ratio))
     return Section(f"Regression of {format_cell(outcome)}", table, draw=draw)
@@ -142,7 +156,9 @@ def _describe_coefficients(
 def _describe_survival(records: Records, time_name: str) -> Section:
     curves = {_name_group(k): rows for k, rows in _group(records, "group").items()}
     times = sorted({row["time"] for row in records})
-    times = times[:: math.ceil(len(times) / MAX_TIMES)]
+    if (least := math.ceil(len(times) / MAX_TIMES)) > 1:  # Take the roundest stride.
+        strides = range(least, 2 * least)
+        times = times[:: min(strides, key=lambda i: len(f"{times[i]:f}".strip("0.")))]
     time_name = format_cell(time_name)
     table = [["group", time_name, "at risk", "survival (95% CI)"]]
     for name, rows in curves.items():

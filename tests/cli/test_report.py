@@ -1,0 +1,212 @@
+"""`diamondc report`, on new runs and on what releases have stored."""
+
+import csv
+import html
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import diamond
+from tests.helpers.islands import fp64  # noqa: F401
+from tests.helpers.studies import Consortium, write_scheme
+
+RELEASES = Path(__file__).parents[1] / "releases"
+SCRIPT = "<script>document.body.remove()</script>"
+STUDY = """
+model logistic { }
+data table { files = "t.csv"; target = y; held_out = 0.0; partition = even }
+mesh { site = 2 }
+replicas over site { }
+"""
+QUIET_BROWSER = (
+    *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run"),
+    *("--disable-background-networking", "--disable-component-update"),
+    *("--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND"),
+)
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def copy(name):
+    shutil.copytree(RELEASES / name, ".", dirs_exist_ok=True)
+    shutil.copy(RELEASES / "points.npz", ".")
+
+
+@pytest.fixture
+def read(call):
+    """Writes `a.html`, and returns its words, with `[picture]` for each picture."""
+
+    def read_page(run="run"):
+        code, _, err = call("report", run, "--to=a.html")
+        assert code == 0, err
+        page = re.sub("<img[^>]*>", "[picture]", Path("a.html").read_text())
+        return " ".join(html.unescape(re.sub("<[^>]*>", " ", page)).split())
+
+    return read_page
+
+
+@pytest.fixture
+def study(call, fp64):  # noqa: F811
+    x = np.random.default_rng(0).normal(size=(100, 3))
+    rows, header = np.c_[x[:, :2], x.sum(1) > 0], f"{SCRIPT},=1+1,y"
+    np.savetxt("t.csv", rows, "%g", ",", header=header, comments="")
+    Path("s.diamond").write_text(STUDY)
+    code, out, err = call("run", "s.diamond", "--out=run")
+    assert code == 0, err
+    return out
+
+
+@pytest.mark.slow
+def test_the_tables_of_a_study_are_the_same_everywhere(study, call, read):
+    page = read()
+    for text in (study, page):
+        assert all(x in text for x in ("Flow of rows", SCRIPT, "odds ratio", "AIC"))
+        assert "not converged" not in text and "were held out" not in text
+    assert "diamondc report run --to" in study
+    assert "Planned, not measured" in page and "sums over its rows" in page
+
+    for command in ("report", "report", "export"):
+        assert call(command, "run", f"--to={command}.csv")[0] == 0
+    text = Path("report.csv").read_text()
+    assert text == Path("export.csv").read_text()
+    expected = diamond.tabulate("run")
+    expected[2]["column"] = "'=1+1"
+    assert [
+        *csv.DictReader(text.splitlines(), quoting=csv.QUOTE_NONNUMERIC)
+    ] == expected
+
+    tables = json.loads(call("run", "s.diamond", "--out=run", "--format=json")[1])[
+        "tables"
+    ]
+    assert tables["covariance"] == diamond.tabulate("run", "covariance")
+    call("report", "run", "--table=covariance", "--to=c.csv")
+    variance = float(Path("c.csv").read_text().split(",")[-1])
+    assert variance == pytest.approx(expected[2]["standard_error"] ** 2, 1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("chromium"), reason="needs Chromium")
+def test_a_browser_shows_names_as_text_and_draws_the_pictures(study, read, tmp_path):
+    read()
+    command = ["chromium", *QUIET_BROWSER, f"--user-data-dir={tmp_path}/profile"]
+    command += ["--no-sandbox"] if os.geteuid() == 0 else []
+    command += ["--enable-logging=stderr", "--window-size=900,2000", "--dump-dom"]
+    command += ["--screenshot=a.png", (tmp_path / "a.html").as_uri()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    assert f"<td>{html.escape(SCRIPT)}</td>" in done.stdout, done.stderr
+    assert "<script" not in done.stdout and "default-src 'none'" in done.stdout
+    assert "CONSOLE" not in done.stderr  # A request would be refused there.
+    with Image.open("a.png") as image:  # Only the pictures have this colour.
+        assert (np.asarray(image.convert("RGB")) == (0, 0x72, 0xB2)).all(-1).sum() > 50
+
+
+def test_an_unconverged_fit_and_held_out_rows_come_first(read, call):
+    copy("b95044f4/sums")
+    top = read().partition("Regression of sick = 1")[0]
+    for text in (top, *(call(x, "run", "--to=a.csv")[2] for x in ("report", "export"))):
+        assert "not converged by pass 2" in text
+        assert "25% of the rows were held out" in text
+
+
+def test_a_served_run_has_measured_bytes_and_no_secret(read):
+    copy("b95044f4/served")
+    invitations = json.loads(Path("expected.json").read_text())["used"]
+    keys = [path.read_text().splitlines()[1] for path in Path().rglob("*.key")]
+    shutil.rmtree("run/checkpoints")  # As before the end.
+    coordinator, site = read(), read("site0")
+    assert "has not finished" in coordinator and "model mlp" in coordinator
+    assert "site 0 304 B 304 site 1 304 B 304 Measured" in coordinator
+    assert "this site 12.3 KiB 12,601 Measured" in site
+    assert keys and not any(x in coordinator + site for x in (*keys, *invitations))
+
+
+@pytest.mark.slow
+def test_both_ends_say_what_left_a_site(read, tmp_path, monkeypatch):
+    study = Consortium(tmp_path, write_scheme("", steps=2), monkeypatch)
+    study.train()
+    coordinator, site = read(study.run_dir), read(study.site_dir(1))
+    for page in (coordinator, site):
+        assert "with compression `none`, 2 times" in page
+        assert "Flow of rows" in page and study.address not in page
+    assert "mean and variance of 2 columns: `age`, `dose`" in site
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["322861fb", "bfcea373/table", "0.2.0"])
+def test_the_versions_are_those_that_ran(release, read):
+    copy(release)
+    meta = json.loads(max(Path().rglob("MANIFEST.json")).read_text())["meta"]
+    page = read()
+    assert f"diamondc {meta['versions']['diamondc']}," in page
+    assert " ".join(meta["scheme"].split()) in page
+
+
+def test_a_run_without_a_step(read):
+    Path("run.json").write_text('{"scheme": "tiny"}')
+    assert "not finished: stopped at step 0" in read(".")
+
+
+def test_an_older_sweep_is_not_ranked(read):
+    copy("b95044f4/sweep")
+    page = read("sweeps/sweep-c43caa")
+    assert "Trial 3 has not finished" in page and "unranked" in page
+    assert "1 0.9537 0.118 4 finished 2 0.6967" in page
+
+
+@pytest.mark.slow
+def test_a_sweep_has_the_table_that_it_printed(read, call):
+    copy("b95044f4/sweep")
+    out = call("sweep", "tiny.diamond", "--trials=2", "--metric=loss:higher")[1]
+    table = " ".join(out.split("\n\n")[0].partition("\n")[2].split())
+    assert f"{table} [picture] Scheme scheme sweep" in read(
+        *Path("runs/sweeps").iterdir()
+    )
+
+
+@pytest.mark.slow
+def test_a_comparison_has_all_that_it_printed(read, call):
+    copy("b95044f4/compare")
+    out = call("compare", "tiny.diamond", "--to=loss=1", "--seeds=2")[1]
+    page = read("runs/compare.jsonl")
+    assert all(" ".join(line.split()) in page for line in out.splitlines())
+    assert "[picture]" in page and "local(every = 2)" in page
+
+
+@pytest.mark.parametrize(
+    ("feature", "command", "message"),
+    [
+        ("sums", "report run --to a.pdf", "must end in .html or .csv"),
+        ("sums", "report run --to a.html --table fit", "ends in .csv"),
+        ("sums", "report run --to a.csv --table fat", "no `fat`: its tables are"),
+        ("sums", "report run --to site0.csv", "does not look like the output"),
+        ("sums", "report run --to mine.html", "does not look like the output"),
+        ("sums", "report run --to no/a.csv", "cannot be written"),
+        ("sums", "report nothing --to a.html", "not a run directory"),
+        ("sums", "export run --to a.xlsx", "its table to a .csv file"),
+        ("served", "report run --to a.csv", "has no table"),
+        ("sweep", "report sweeps --to a.html", "sweeps/sweep-c43caa"),
+        ("compare", "report journal.jsonl --to a.html", "repeat `diamondc compare"),
+    ],
+)
+def test_refusals(feature, command, message, call):
+    copy(f"b95044f4/{feature}")
+    Path("mine.html").write_text("<p>mine")
+    code, _, err = call(*command.split())
+    assert code in (1, 2) and message in err
+    assert not list(Path().glob("a.*"))
+
+
+def test_a_missing_library_is_named(call, monkeypatch):
+    monkeypatch.setitem(sys.modules, "jinja2", None)
+    assert "diamondc[statistics]" in call("report", "run", "--to=a.html")[2]

@@ -1,0 +1,122 @@
+"""How the tables and pictures of a study are laid out, from records."""
+
+import contextlib
+from xml.etree import ElementTree
+
+import numpy as np
+import pytest
+
+from diamond.runtime.inference.sums import Findings
+from diamond.runtime.monitoring import plot
+from diamond.runtime.reports.sections import format_section
+from diamond.runtime.reports.study import describe_findings
+from diamond.runtime.sums.contract import Columns
+from diamond.runtime.sums.inference import tabulate_coefficients
+
+ODD = r"_$\frac$"  # Matplotlib would drop it from a legend, or fail to typeset it.
+
+
+def describe(**tables):
+    columns = Columns((), ODD, categories={"arm": ("placebo", "drug", "unused")})
+    [section] = describe_findings(Findings(tables, columns, []))
+    return section
+
+
+def make_records(keys, *rows):
+    return [dict(zip(keys.split(), row, strict=True)) for row in rows]
+
+
+def regress(name=ODD):
+    names = ["(intercept)", name, "arm=placebo", "arm=drug", "arm=unused"]
+    values, errors = np.array([[-1, 0.002, 0, np.log(2), 0], [1, 1e-4, 0, 0.5, 0]])
+    return describe(
+        table=tabulate_coefficients(names, values, errors, ratio="odds_ratio")
+    )
+
+
+@pytest.fixture
+def draw(tmp_path, monkeypatch):
+    """Returns the axes of a section's picture, and the texts in its file."""
+    figures, open_figure = [], plot.open_figure
+
+    @contextlib.contextmanager
+    def keep_figure(*arguments):
+        with open_figure(*arguments) as figure:
+            figures.append(figure)
+            yield figure
+
+    def draw_section(section):
+        section.draw(tmp_path / "a.svg")
+        texts = ElementTree.parse(tmp_path / "a.svg").iterfind(".//{*}text")
+        return figures[-1].axes, [each.text for each in texts]
+
+    monkeypatch.setattr(plot, "open_figure", keep_figure)
+    return draw_section
+
+
+def test_ratios_have_intervals_and_only_a_first_level_is_the_reference():
+    assert [row[3:] for row in regress().table] == [
+        ["odds ratio (95% CI)", "p"],
+        ["", "0.317"],
+        ["1.00200 (1.00181 to 1.00220)", "<0.001"],
+        ["reference", ""],
+        ["2.00 (0.75 to 5.33)", "0.166"],
+        ["not estimated", ""],
+    ]
+
+
+def test_a_long_name_stays_whole_within_100_columns():
+    lines = list(format_section(regress("x" * 70)))
+    assert max(map(len, lines)) <= 100
+    assert lines[lines.index("  " + "x" * 70) + 1].split()[0] == "0.002"
+
+
+def test_the_forest_plot(draw):
+    [ax], texts = draw(regress())
+    assert ax.get_xscale() == "log"
+    assert {ODD, "reference", "2.00 (0.75 to 5.33)"} <= set(texts)
+    drug = ax.collections[0].get_segments()[2]
+    np.testing.assert_allclose(drug, [[0.7506, 2], [5.3288, 2]], 1e-4)
+    assert ax.get_yticklabels()[2].get_text() == "arm=drug"
+
+
+def test_survival_curves_have_their_numbers_at_risk(draw):
+    survival = make_records(
+        "group time at_risk survival lower upper",
+        (ODD, 0, 40, 1, 1, 1),
+        (ODD, 30, 17, 0.5, 0.3, 0.6),
+        ("b", 0, 50, 1, 1, 1),
+        ("b", 30, None, 0.0, None, None),
+    )
+    section = describe(table=survival, survival=survival)
+    assert section.table[2] == [ODD, "30", "17", "0.50 (0.30 to 0.60)"]
+    (ax, below), texts = draw(section)
+    assert [line.get_ydata()[-1] for line in ax.lines] == [0.5, 0]
+    counts = {each.get_position(): each.get_text() for each in below.texts}
+    assert counts == {(0, 0): "40", (30, 0): "17", (0, 1): "50", (30, 1): "-"}
+    assert texts.count(ODD) == 3  # the legend, the axis, and the numbers at risk
+
+
+def test_the_first_table():
+    description = make_records(
+        "column level group rows share mean standard_deviation",
+        (None, None, None, 1200, 1.0, None, None),
+        (None, None, "a", 400, 1 / 3, None, None),
+        ("age", None, None, 1200, None, 61.26, 10.04),
+        ("age", None, "a", 400, None, 0.0512, 0.0213),
+        ("sex", "f", None, 300, 0.25, None, None),
+        ("sex", "f", "a", None, None, None, None),
+    )
+    assert describe(description=description).table == [
+        ["", "all", "a"],
+        ["rows, n", "1,200", "400"],
+        ["age, mean (SD)", "61.3 (10.0)", "0.051 (0.021)"],
+        ["sex: f, n (%)", "300 (25.0)", "-"],
+    ]
+
+
+def test_a_withheld_count_has_no_total():
+    keys = "site read filtered_out incomplete used"
+    section = describe(flow=make_records(keys, (0, None, 0, None, 5), (1, 16, 0, 9, 7)))
+    assert section.table[-1] == ["all", "-", "0", "-", "12"]
+    assert "withheld" in section.notes[0]
