@@ -11,7 +11,7 @@ import numpy as np
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginSums
-from diamond.dsl.vocabulary.sums import Logistic, learns_by_sums
+from diamond.dsl.vocabulary.sums import Logistic, get_terms, learns_by_sums
 from diamond.runtime.data.flow import read_flow
 from diamond.runtime.failures import (
     DataError,
@@ -57,7 +57,7 @@ class SumsPredictor:
             self._columns = read_columns(run.read_preprocessing())
             self.model = make_sums(run.scheme, self._columns)
         # Those that the table and the exported arrays have, after `terms`.
-        terms = getattr(run.scheme.model, "terms", ())
+        terms = get_terms(run.scheme.model)
         self.columns = Design(terms, self._columns).columns if terms else self._columns
         start, saved = self.model.init(run.scheme.train.seed), run.tensors
         if not isinstance(run.scheme.model, PluginSums):  # Format 2 stores fewer.
