@@ -44,6 +44,7 @@ PLACES = {
     "augmentation": ("Augmentations", "A list, as `augment` of `images`."),
     "condition": ("Conditions", "A list, as `where` of `table`."),
     "transform": ("Transforms", "A list, as `terms` of a regression."),
+    "summary": ("Summaries", "A list, as `also` of a regression."),
     "order": ("Orders", "A list, as `levels` of `table`."),
     "loss": ("Losses", "`loss` of `train`."),
     "metric": ("Metrics", "A list, as `metrics` of `train`."),

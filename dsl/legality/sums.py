@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.regressions import check_inference
+from diamond.dsl.legality.survival import check_survival
 from diamond.dsl.legality.transforms import check_terms
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
@@ -15,7 +16,13 @@ from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.roles import has_ensemble
 from diamond.dsl.vocabulary.scheme import REPLICAS_FIELDS, Scheme
-from diamond.dsl.vocabulary.sums import Components, Factors, KMeans, learns_by_sums
+from diamond.dsl.vocabulary.sums import (
+    Components,
+    Describe,
+    Factors,
+    KMeans,
+    learns_by_sums,
+)
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.training import Train
 
@@ -55,7 +62,7 @@ def check_other_models(scheme: Scheme) -> Iterator[Finding]:
     if scheme.distill is not None and learns_by_sums(scheme.distill.model):
         message = "a model that learns by sums cannot be a student"
         yield Finding("D178", message, ("distill", "model"), help="use an `mlp`")
-    needs_target = not isinstance(model, KMeans | Components | PluginSums)
+    needs_target = not isinstance(model, KMeans | Components | Describe | PluginSums)
     if needs_target and isinstance(data, Table) and data.target is None:
         yield Finding(
             "D179",
@@ -82,6 +89,7 @@ def check_sums(scheme: Scheme) -> Iterator[Finding]:
             is_unbuilt=is_unbuilt,
         )
     yield from check_terms(scheme)
+    yield from check_survival(scheme)
     yield from check_inference(scheme)
     data = scheme.data
     has_pairs = isinstance(data, Table) and len(data.categories) == 2

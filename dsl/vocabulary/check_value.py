@@ -23,6 +23,7 @@ LIST_EXAMPLES = {
     "augmentation": "`[flip, crop(pad = 4)]`",
     "condition": "`[within(column = age, minimum = 18)]`",
     "transform": "`[log(column = crp), interaction(columns = [arm, sex])]`",
+    "summary": "`[describe(by = arm)]`",
     "order": "`[order(column = arm, values = [placebo, drug])]`",
     "group": '`[group(paths = ["head/*"], rate = 10)]`',
     "compression": "`[int8, int4]`",

@@ -11,6 +11,7 @@ from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.transforms import Transform
 
@@ -47,6 +48,36 @@ def _terms_arg() -> Any:
     )
 
 
+def _also_arg() -> Any:
+    """Declares the summaries that share the passes of a regression."""
+    return arg("further tables of the same rows", default=(), family="summary")
+
+
+def _by_arg() -> Any:
+    """Declares the column whose levels are the groups of a summary."""
+    return arg(
+        "the category or target whose levels are the groups",
+        default=None,
+        allows_bare_name=True,
+    )
+
+
+@record
+class Describe(Term):
+    """Counts, shares, means and standard deviations: a paper's first table."""
+
+    by: str | None = _by_arg()
+
+
+@record
+class KaplanMeier(Term):
+    """Survival curves on a grid of times, with medians and the log-rank test."""
+
+    every: float = arg("step of the grid, in the target's unit", exclusive_minimum=0.0)
+    until: float = arg("end of the grid", exclusive_minimum=0.0)
+    by: str | None = _by_arg()
+
+
 @record
 class Linear(Term):
     """Least squares, or ridge regression with scikit-learn's `alpha = l2`."""
@@ -55,6 +86,7 @@ class Linear(Term):
     intercept: bool = _intercept_arg()
     errors: str = _errors_arg()
     terms: tuple[Transform, ...] = _terms_arg()
+    also: tuple[Describe | KaplanMeier, ...] = _also_arg()
 
 
 @record
@@ -77,6 +109,7 @@ class Logistic(Term):
         "take a further pass for the area under the ROC curve of the fitted rows",
         default=False,
     )
+    also: tuple[Describe | KaplanMeier, ...] = _also_arg()
 
 
 @record
@@ -87,6 +120,16 @@ class Poisson(Term):
     intercept: bool = _intercept_arg()
     errors: str = _errors_arg()
     terms: tuple[Transform, ...] = _terms_arg()
+    also: tuple[Describe | KaplanMeier, ...] = _also_arg()
+
+
+@record
+class Cox(Term):
+    """Cox regression of the time to an `event`, stratified by site."""
+
+    errors: str = _errors_arg()
+    terms: tuple[Transform, ...] = _terms_arg()
+    also: tuple[Describe | KaplanMeier, ...] = _also_arg()
 
 
 @record
@@ -115,13 +158,31 @@ class Factors(Term):
     )
 
 
-Regression = Linear | Logistic | Poisson
-SumsModel = Regression | KMeans | Components | Factors | PluginSums
+Regression = Linear | Logistic | Poisson | Cox
+SumsModel = (
+    Regression | Describe | KaplanMeier | KMeans | Components | Factors | PluginSums
+)
 
 
 def get_terms(model: object) -> tuple[Transform, ...]:
     """Returns the `terms` of a regression, and none for any other model."""
     return model.terms if isinstance(model, Regression) else ()
+
+
+def get_also(model: object) -> tuple[Describe | KaplanMeier, ...]:
+    """Returns the `also` of a regression, and none for any other model."""
+    return model.also if isinstance(model, Regression) else ()
+
+
+def has_classes(model: object, data: object) -> bool:
+    """Returns whether a model that learns by sums takes its targets as classes."""
+    if not isinstance(model, Describe | PluginSums) or not isinstance(data, Table):
+        return isinstance(model, Logistic)
+    if isinstance(model, Describe) and data.target:
+        is_grouped = (model.by or "").casefold() == data.target.casefold()
+        if is_grouped or (data.event_class is not None and not data.event):
+            return True
+    return data.target_type == "names"
 
 
 def learns_by_sums(model: object) -> bool:

@@ -32,6 +32,16 @@ from diamond.dsl.vocabulary.entries import BY_SUMS, CodecEntry, ModelEntry, Rule
 from diamond.dsl.vocabulary.entries import TermEntry as TermEntry
 from diamond.dsl.vocabulary.hardware import Hosts
 
+SUMMARIES = (
+    ModelEntry("describe", sums.Describe, regime=BY_SUMS, has_references=True),
+    ModelEntry(
+        "kaplan_meier",
+        sums.KaplanMeier,
+        regime=BY_SUMS,
+        has_references=True,
+        amount="time",
+    ),
+)
 MODELS = (
     ModelEntry("mlp", models.Mlp),
     ModelEntry("convnet", models.ConvNet),
@@ -42,6 +52,8 @@ MODELS = (
     ModelEntry(
         "poisson", sums.Poisson, regime=BY_SUMS, has_references=True, amount="count"
     ),
+    ModelEntry("cox", sums.Cox, regime=BY_SUMS, has_references=True, amount="time"),
+    *SUMMARIES,
     ModelEntry("kmeans", sums.KMeans, regime=BY_SUMS),
     ModelEntry("components", sums.Components, regime=BY_SUMS),
     ModelEntry("factors", sums.Factors, regime=BY_SUMS),
@@ -256,6 +268,7 @@ FAMILIES: dict[str, tuple[TermEntry, ...]] = {
     "adapter": (TermEntry("lora", models.Lora, cites=("hu2021lora",)),),
     "group": (TermEntry("group", training.Group),),
     "transform": TRANSFORMS,
+    "summary": SUMMARIES,
     "data": DATA,
     "partition": PARTITIONS,
     "augmentation": (TermEntry("flip", data.Flip), TermEntry("crop", data.Crop)),

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Table
 from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
 from diamond.dsl.vocabulary.partition import Files
-from diamond.dsl.vocabulary.plugins import PluginData, PluginSums
+from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import (
@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary.roles import (
     get_partition,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.dsl.vocabulary.sums import Logistic
+from diamond.dsl.vocabulary.sums import has_classes
 from diamond.runtime.data import site_encodings
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
@@ -143,11 +143,9 @@ def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
     if not isinstance(config, Table | Arrays | Digits):
         return scheme
     if not regime.has_gradients:
-        has_names = isinstance(config, Table) and config.target_type == "names"
-        has_classes = isinstance(scheme.model, Logistic) or (
-            has_names and isinstance(scheme.model, PluginSums)
+        loss = (
+            CrossEntropy() if has_classes(scheme.model, config) else MeanSquaredError()
         )
-        loss = CrossEntropy() if has_classes else MeanSquaredError()
         train = dataclasses.replace(train, loss=loss)
     if regime.step_reads_all_rows:  # One row for each site fits wherever a pass does.
         config = dataclasses.replace(config, batch=count_sites(scheme))

@@ -12,22 +12,30 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import (
     Components,
+    Cox,
+    Describe,
     Factors,
+    KaplanMeier,
     KMeans,
     Linear,
     Logistic,
     Poisson,
+    get_also,
     get_terms,
 )
-from diamond.dsl.vocabulary.tables import find_term
+from diamond.dsl.vocabulary.tables import find_term, term_name
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.sums.columns import describe_columns
 from diamond.runtime.sums.components import components
 from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums, SumsFactory
+from diamond.runtime.sums.cox import cox
+from diamond.runtime.sums.describe import describe
 from diamond.runtime.sums.design import Design
 from diamond.runtime.sums.factors import factors
+from diamond.runtime.sums.joined import join_sums
+from diamond.runtime.sums.kaplan_meier import kaplan_meier
 from diamond.runtime.sums.kmeans import kmeans
 from diamond.runtime.sums.passes import Passes
 from diamond.runtime.sums.regression import regression
@@ -36,6 +44,9 @@ MODELS: dict[type, SumsFactory] = {
     Linear: regression,
     Logistic: regression,
     Poisson: regression,
+    Cox: cox,
+    Describe: describe,
+    KaplanMeier: kaplan_meier,
     KMeans: kmeans,
     Components: components,
     Factors: factors,
@@ -107,7 +118,12 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
     """Builds a scheme's model, or raises `ValueError` if it does not suit the data."""
     model, tolerance = scheme.model, scheme.train.tolerance
     if not isinstance(model, PluginSums):
-        return _make_built_in(model, columns, tolerance)
+        main = _make_built_in(model, columns, tolerance)
+        others = {
+            term_name(part): _make_built_in(part, columns, tolerance)
+            for part in get_also(model)
+        }
+        return join_sums(main, others) if others else main
     algorithm = model.make_sums(columns)
     if not isinstance(algorithm, Sums):
         raise ValueError("a model that takes `columns` must return `diamond.sums(...)`")

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from diamond.runtime.sums import inference, moments
+from diamond.runtime.sums import inference, moments, sandwich
 from diamond.runtime.sums.contract import Arrays, Records
 from diamond.runtime.sums.linear_model import (
     LinearModel,
@@ -15,7 +15,6 @@ from diamond.runtime.sums.linear_model import (
 
 INTERCEPT = "(intercept)"
 MAX_COVARIANCE_SIDE = 300  # Its table has the square of this in records.
-FEW_CLUSTERS = 30
 
 
 def tabulate(model: LinearModel, params: Arrays) -> Records:
@@ -105,12 +104,7 @@ def _iter_notes(model: LinearModel, params: Arrays) -> Iterator[str]:
         more = " times (n - 1) / (n - k)" if model.family.is_least_squares else ""
         yield f"Variances have the small-sample factor {count} / ({count} - 1){more}."
     if term.errors == "clustered":
-        yield (
-            "Each site forms its own clusters. A `group` with rows at several sites "
-            "counts as several clusters, which can make the errors too small."
-        )
-        if 0 < params["clusters"] <= max(FEW_CLUSTERS, count_coefficients(params)):
-            yield f"With {params['clusters']:.0f} clusters, the errors are unreliable."
+        yield from sandwich.iter_notes(params["clusters"], count_coefficients(params))
     yield from model.family.notes
     # How much a standardized column counts in a mix that has unit variance.
     gains = np.abs(model.get_basis(params)).max(0) * params["spread"]

@@ -1,0 +1,48 @@
+"""Legality rules for times to an event, and for the summaries of a cohort."""
+
+from collections.abc import Iterator
+
+from diamond.dsl.legality.finding import Finding
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.regime import find_model_entry
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.sums import Describe, KaplanMeier, get_also
+
+MAX_TIMES = 20_000  # of a curve: days for over 50 years
+
+
+def check_survival(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that the table suits the model, and each of its `also`."""
+    table = scheme.data if isinstance(scheme.data, Table) else Table("")
+    main, seen = find_model_entry(scheme.model), set()
+    for part in (scheme.model, *get_also(scheme.model)):
+        entry = find_model_entry(part)
+        path = ("model",) if entry is main else ("model", "also")
+        if entry.name in seen:
+            message = f"`also` cannot have a second `{entry.name}`"
+            advice = "give it a scheme of its own"
+            yield Finding("D178", message, path, help=advice, is_unbuilt=True)
+        seen.add(entry.name)
+        if entry.amount == "time" and main.amount != "time":
+            message = f"`{entry.name}` needs times, which `{main.name}` does not model"
+            yield Finding("D178", message, path, help="use it alone, or with `cox`")
+        match part:
+            case KaplanMeier() if not 1 <= part.until / part.every <= MAX_TIMES:
+                message = f"`until` must be 1 to {MAX_TIMES:,} times `every`"
+                advice = "give both in the target's unit, as `every = 30, until = 1800`"
+                yield Finding("D179", message, path, help=advice)
+            case KaplanMeier() if table.weight:
+                message = "`kaplan_meier` cannot be used with a `weight`"
+                advice = "draw the curves in a scheme without it"
+                yield Finding("D178", message, path, help=advice, is_unbuilt=True)
+            case Describe() if table.missing == "mean":
+                message = "`describe` would count imputed values as measured"
+                yield Finding("D178", message, path, help="set `missing = drop`")
+    if main.amount == "time" and table.event is None:
+        yield Finding(
+            "D179",
+            f"`{main.name}` needs an `event` in `data table`",
+            ("model",),
+            help="add `event = COLUMN`, with 1 for the event and 0 for a censored row",
+            depends_on=(("data",),),
+        )

@@ -1,0 +1,136 @@
+"""Cox's partial likelihood of one site, with Efron's treatment of ties.
+
+With the latest time first, the rows at risk at any time are the first ones, so sums
+over them are running totals. For the k-th of d tied events, counted from 0, the tied
+rows are at risk by the share 1 - k / d. Each has their mean weight, as in R's `coxph`.
+"""
+
+import itertools
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from diamond.runtime.data.dataset import EVENT, OFFSET
+from diamond.runtime.sums.contract import StudyRows
+from diamond.runtime.sums.moments import Array
+
+BLOCK_ROWS = 4096  # The temporaries of a block stay in the cache.
+MAX_SCORE = 300.0  # The ratio of two risks is then still finite.
+
+
+class RiskSets(NamedTuple):
+    """The rows that are at risk at some event."""
+
+    order: Array  # [rows]: the latest first, and at one time the events last
+    starts: Array  # [times]: where in `order` the events of a time begin
+    ends: Array  # [times]: where they end, and with them the rows at risk
+
+
+def sort_by_time(rows: StudyRows) -> RiskSets:
+    """Finds the risk sets of a site, without its rows of weight 0."""
+    # Times are not negative, so they sort as their bits, and the sign's place is free.
+    keys = ~(rows.y.view(np.uint64) << 1 | (rows.roles[EVENT] == 0))
+    order = np.argsort(keys)
+    if not rows.weights.all():
+        order = order[rows.weights[order] > 0]
+    keys = keys[order]
+    is_event, differs = (keys & 1).astype(bool), keys[1:] != keys[:-1]
+    starts = np.flatnonzero(is_event & np.r_[True, differs])
+    ends = np.flatnonzero(is_event & np.r_[differs, True]) + 1
+    return RiskSets(order[: ends.max(initial=0)], starts, ends)
+
+
+def _iter_blocks(sets: RiskSets) -> Iterator[RiskSets]:
+    """Cuts the rows between times."""
+    cuts = np.searchsorted(sets.ends, np.arange(0, len(sets.order), BLOCK_ROWS))
+    for first, last in itertools.pairwise(sorted({*cuts, len(sets.ends)})):
+        base = sets.ends[first - 1] if first else 0
+        starts, ends = sets.starts[first:last], sets.ends[first:last]
+        yield RiskSets(sets.order[base : ends[-1]], starts - base, ends - base)
+
+
+class PartialLikelihood:
+    """The negative logarithm of a site's likelihood, with its derivatives.
+
+    Attributes:
+        loss: Its value.
+        gradient: `[features]`.
+        hessian: `[features, features]`.
+        overflows: Whether a score was too large, so that these are wrong.
+    """
+
+    def __init__(self, rows: StudyRows, coefficients: Array, *, by_row: bool) -> None:
+        size, sets = len(coefficients), sort_by_time(rows)
+        self.loss, self.overflows = 0.0, False
+        self.gradient, self.hessian = np.zeros(size), np.zeros((size, size))
+        self._shape, self._by_row = rows.x.shape, by_row
+        self._blocks: list[tuple[Array, Array, Array, Array]] = []
+        # Of the blocks so far: the risks, times the products of 1 and the features.
+        self._at_risk = np.zeros((1 + size, 1 + size))
+        if not len(sets.order):
+            return
+        # Blocks pick scattered rows, so keep the values of a row together.
+        table = np.empty((len(rows.x), size + 2))
+        table[:, 0], table[:, 1] = rows.weights, rows.roles.get(OFFSET, 0)
+        table[:, 2:] = rows.x
+        # A shift changes nothing. By a median, it makes a constant column exactly 0.
+        center = np.median(table[sets.order[:: 1 + len(sets.order) // 100], 1:], 0)
+        for block in _iter_blocks(sets):
+            values = table.take(block.order, 0).T.copy()
+            weights, design = values[0], values[1:]
+            design -= center[:, None]
+            scores = design[0] + coefficients @ design[1:]
+            design[0] = 1
+            self._add_block(block, design, scores, weights)
+
+    def _add_block(
+        self, block: RiskSets, design: Array, scores: Array, weights: Array
+    ) -> None:
+        order, starts, ends = block
+        ties = ends - starts
+        firsts, time = np.cumsum(ties) - ties, np.repeat(np.arange(len(ties)), ties)
+        ranks = np.arange(len(time)) - firsts[time]
+        events, gone = starts[time] + ranks, ranks / ties[time]
+
+        def sum_ties(values: Array) -> Array:  # for each event, over those of its time
+            if len(ties) == len(events):
+                return values
+            return np.add.reduceat(values, firsts, -1).take(time, -1)
+
+        def sum_while_at_risk(values: Array) -> Array:  # for each row, over the events
+            totals = np.zeros((*values.shape[:-1], len(order)))
+            totals[..., events] = sum_ties(values) * (events == ends[time] - 1)
+            totals = totals[..., ::-1].cumsum(-1)[..., ::-1]
+            totals[..., events] -= sum_ties(gone * values)
+            return totals
+
+        self.overflows |= max(scores.max(), -scores[events].min()) > MAX_SCORE
+        risks = design * np.exp(scores.clip(-2 * MAX_SCORE, MAX_SCORE))
+        weighted = risks * weights
+        totals = weighted.cumsum(1).take(ends[time] - 1, 1) + self._at_risk[:, :1]
+        totals -= gone * sum_ties(weighted.take(events, 1))
+        means, counts = totals / totals[0], sum_ties(weights[events]) / ties[time]
+        hazards = counts / np.maximum(totals[0], np.exp(-1.1 * MAX_SCORE))
+        cumulative, observed = sum_while_at_risk(hazards), design.take(events, 1)
+
+        self.loss += counts @ np.log(totals[0]) - weights[events] @ scores[events]
+        self.gradient += (means @ counts - observed @ weights[events])[1:]
+        # Summed by row and not by time, the products need no matrix for each time.
+        products = (weighted * cumulative) @ design.T + hazards.sum() * self._at_risk
+        self.hessian += (products - (means * counts) @ means.T)[1:, 1:]
+        self._at_risk += weighted @ design.T
+        if self._by_row:
+            slopes = risks * cumulative - risks[0] * sum_while_at_risk(means * hazards)
+            slopes[:, events] -= observed - sum_ties(means) / ties[time]
+            self._blocks.append((order, slopes, risks, means @ hazards))
+
+    def find_row_gradients(self) -> Array:
+        """Returns `[features, rows]`: minus the score residuals, or 0 unless asked."""
+        gradients, earlier = np.zeros(self._shape), np.zeros(len(self._at_risk))
+        for order, slopes, risks, hazards in reversed(self._blocks):
+            # Its rows were also at risk at all the times of the following blocks.
+            exposed = risks * earlier[0] - np.outer(earlier, risks[0])
+            gradients[order] = (slopes + exposed)[1:].T
+            earlier += hazards
+        return gradients.T
