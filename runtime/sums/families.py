@@ -246,7 +246,7 @@ def _record_fit(rows: Any, deviance: Any, null: Any, likelihood: Any) -> Arrays:
 
 
 def _find_baseline(value: Value, columns: Columns) -> int:
-    if not (names := select_names(value, columns.classes)):
+    if not (names := select_names([value], columns.classes)):
         raise ValueError(
             f"`baseline` is `{format_value(value)}`, but the classes of "
             f"`{columns.target}` are {moments.name_columns(columns.classes)}: name one"
