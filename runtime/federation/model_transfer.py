@@ -85,9 +85,7 @@ def fetch_model(link: Link, to: Path, listing: Listing, site: int, note: LogFn) 
         _download(link, partial, listing, note)
         if list_model_files(partial) != listing:
             shutil.rmtree(partial)
-            raise SetupError(
-                "the model's files arrived with another digest: join again"
-            )
+            raise SetupError("the model arrived with another digest: join again")
         with files.lock_directory(to.parent):  # Sites on trial may share a directory.
             if has_model(to.parent, to.name, listing):
                 shutil.rmtree(partial)

@@ -8,8 +8,6 @@ import jax
 import jax.numpy as jnp
 from numpy.typing import NDArray
 
-from diamond.runtime.graphs.operators.table import SUPPLIED, find_row, list_arguments
-
 # All floats of a graph have the run's precision, and its widest integers are JAX's.
 DTYPES = ("float", "int", "int32", "int16", "int8", "uint8", "bool", "complex")
 KINDS = ("parameter", "frozen", "buffer", "constant")
@@ -134,14 +132,3 @@ def describe_array(array: Any) -> Input:
 def iter_refs(tree: Any) -> Iterator[Ref]:
     """Yields the references among a node's arguments."""
     return (leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, Ref))
-
-
-def check_node(node: Node) -> None:
-    """Raises `ValueError` unless the table has the operator, with these arguments."""
-    row = find_row(node.op)
-    if row is None:
-        raise ValueError(f"the operator `{node.op}` is not supported")
-    known = list_arguments(row)
-    for name in node.args:
-        if name not in known or name in SUPPLIED:
-            raise ValueError(f"the argument `{name}` of `{node.op}` is not supported")

@@ -19,14 +19,13 @@ from diamond.runtime.graphs.graph import (
     Node,
     Ref,
     TensorSpec,
-    check_node,
     iter_refs,
 )
 from diamond.runtime.graphs.interpreter import MAX_RANK, MAX_VALUES
+from diamond.runtime.graphs.operators.table import find_call_problem
 from diamond.runtime.storage.untrusted_json import check_count, check_type, parse_json
 
 FORMAT = 1
-MAX_BYTES = 64 * 2**20
 MAX_NODES = 100_000
 MAX_TENSORS = 20_000
 MAX_LIST = 4096
@@ -67,7 +66,6 @@ def parse_model(data: bytes) -> GraphModel:
     Raises:
         ValueError: If it is malformed, exceeds a limit, or has an unknown operator.
     """
-    _require(len(data) <= MAX_BYTES, f"it has more than {MAX_BYTES:,} bytes")
     try:
         top = check_type(dict, parse_json(data))
         version = check_count(top["format"])
@@ -108,7 +106,8 @@ def _read_graph(
     for index, (op, args, dim) in enumerate(_limit(nodes, MAX_NODES, "nodes")):
         values = {_read_name(key): _read_argument(x) for key, x in args.items()}
         read.append(Node(_read_name(op), values, dim and check_count(dim)))
-        check_node(read[-1])
+        if problem := find_call_problem(op, values):
+            raise ValueError(problem)
         _require(values.get("dtype") in (None, *DTYPES), "a `dtype` is unknown")
         _require(known >= {*iter_refs(values)}, f"node {index} reads an unknown value")
         known.add(Ref("node", index))

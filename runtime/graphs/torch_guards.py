@@ -31,7 +31,7 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
         if part._backward_hooks or getattr(part, "_backward_pre_hooks", None):
             raise ValueError(f"`{name}` has a backward hook, which no graph can hold")
     before, buffers = _read_generators(), _list_buffers(module)
-    traced = dict(module.named_parameters(remove_duplicate=False)) | buffers
+    traced = list_tensors(module)
     refuse: Any = classmethod(_refuse_function)
     with (
         _Gradients({id(x): traced[name] for name, x in originals.items()}),
@@ -41,16 +41,13 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
     ):
         yield
     # Only a write in place reaches the graph, and not `self.mean = ...`.
-    assigned = {
-        k: x.clone()
-        for k, x in _list_buffers(module).items()
-        if x is not buffers.get(k)
-    }
+    after = _list_buffers(module)
+    assigned = {k: x.clone() for k, x in after.items() if x is not buffers.get(k)}
     for name, value in assigned.items():
-        if name in originals:
+        if name in originals and value.dtype == buffers[name].dtype:
             buffers[name].copy_(value.detach())
         else:
-            warn_user(f"each call forgets `{name}`: make it a persistent buffer")
+            warn_user(f"each call forgets `{name}`: make it persistent, of one dtype")
     if _read_generators() != before:
         warn_user(
             "the PyTorch code draws from `random` or `numpy.random`, and every step "
@@ -116,6 +113,7 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
     def _check_write(self, name: str, x: Any, is_in_place: bool) -> None:
         """Refuses a write that PyTorch's gradient passes over, unlike a graph's."""
+        x = torch.func.debug_unwrap(x)  # Under `vmap`, it has no storage.
         if x.requires_grad:
             self._learned.add(x.untyped_storage())
         is_hidden = not (x.requires_grad and torch.is_grad_enabled())

@@ -14,16 +14,8 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from diamond.runtime.graphs.graph import (
-    Graph,
-    GraphModel,
-    Input,
-    Node,
-    Ref,
-    TensorSpec,
-    check_node,
-)
-from diamond.runtime.graphs.operators.table import find_row
+from diamond.runtime.graphs.graph import Graph, GraphModel, Input, Node, Ref, TensorSpec
+from diamond.runtime.graphs.operators.table import find_call_problem, find_row
 from diamond.runtime.graphs.torch_guards import guard_forward, list_tensors
 
 _DROPPED = ("device", "layout", "pin_memory", "memory_format", "non_blocking")
@@ -213,7 +205,8 @@ def _convert(
     targets = {spec.arg.name: spec.target for spec in signature.input_specs}
     constants: list[NDArray[Any]] = []
     nodes: list[Node] = []
-    for node in _list_needed(program.graph):
+    program.graph.eliminate_dead_code(lambda x: x.op == "output")  # Assertions go too.
+    for node in program.graph.nodes:
         if node.op == "call_function":
             refs[node.name] = Ref("node", len(nodes))
             nodes.append(_convert_node(node, refs, fixed_batch))
@@ -240,15 +233,6 @@ def _read_constant(constant: Any, module: Any) -> Any:
         if x.requires_grad and x.untyped_storage() is constant.untyped_storage():
             raise ValueError(f"a view of `{name}` is kept: take it in each call")
     return _to_numpy(constant)
-
-
-def _list_needed(graph: Any) -> list[Any]:
-    """Omits assertions, and all else that no output depends on."""
-    needed = {graph.output_node()}
-    for node in reversed(graph.nodes):
-        if node in needed:
-            needed.update(node.all_input_nodes)
-    return [node for node in graph.nodes if node in needed]
 
 
 def _name_operator(target: Any) -> str:
@@ -294,14 +278,10 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
             f"a number or a shape depends on a tensor's values (`{op}`), {place}: keep "
             "tensors instead of `item()`, and mask with `torch.where`"
         )
+    if problem := find_call_problem(op, args):
+        raise ValueError(f"{problem}, {place}: compute it with other operators")
     values = {name: convert(x) for name, x in args.items()}
-    converted = Node(op, values, _find_batch_dim(node, fixed_batch), place)
-    try:
-        check_node(converted)
-    except ValueError as error:
-        advice = "compute it with other operators"
-        raise ValueError(f"{error}, {place}: {advice}") from None
-    return converted
+    return Node(op, values, _find_batch_dim(node, fixed_batch), place)
 
 
 def _find_batch_dim(node: Any, fixed_batch: int | None) -> int | None:

@@ -122,12 +122,12 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
     most = min(tokenizer.model_max_length, positions)
     if (length := length or min(128, most)) > most:
         raise ValueError(f"it takes at most {most:,} tokens: lower `--length`")
-    data = 'data text { files = "texts/*.txt" }'
+    data = 'data text { files = "texts/*.txt"; batch = 8 }'
     if task != "language":  # A decoder classifies at the last token that is no padding.
         tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
         tokenizer.padding_side = "right"  # An export must pad as the training does.
         config.pad_token_id, tokenizer.model_max_length = tokenizer.pad_token_id, length
-        data = 'data table { files = "texts.csv"; text = "text"; target = "label" }'
+        data = 'data table { files = "a.csv"; text = text; target = label; batch = 8 }'
     padding = tokenizer.pad_token_id or 0
 
     def call(x: Any) -> Any:
@@ -172,4 +172,4 @@ def _feed_images(model: Callable[[Any], Any], image: dict[str, Any]) -> Feed:
         return model(x.permute(0, 3, 1, 2).contiguous())
 
     x = np.random.default_rng(0).random((3, *image["size"], image["channels"]), "f4")
-    return {"image": image}, call, x, 'data images { files = "images" }'
+    return {"image": image}, call, x, 'data images { files = "images"; batch = 8 }'

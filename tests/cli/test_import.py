@@ -79,7 +79,7 @@ def tune(call, monkeypatch):
     def tune(*options, train=""):
         code, out, err = call("import", "theirs", "--to", "base", *options)
         assert code == 0, err
-        lines = out.partition("write:")[2].replace("{ files", "{ batch = 4; files")
+        lines = out.partition("write:")[2].replace("batch = 8", "batch = 4")
         train = f"train {{ optimizer = sgd(lr = 0.02); steps = 3; {train} }}"
         Path("a.diamond").write_text(lines + train)
         with monkeypatch.context() as patch:
@@ -175,7 +175,7 @@ def test_a_classifier_of_texts_goes_there_and_back(hf, torch, tune, name):
     update_json("theirs/config.json", CODE)
     update_json("theirs/tokenizer_config.json", {"padding_side": "left"})
     rows = [f"{text},{'ab'[i % 2]}" for i, text in enumerate(TEXTS * 10)]
-    Path("texts.csv").write_text("\n".join(["text,label", *rows]))
+    Path("a.csv").write_text("\n".join(["text,label", *rows]))
     out = tune("--classes", 2, "--length", 6)
     assert ("no weights that fit `bert.pooler" in out) == ("Bert" in name)
     assert "own" not in Path("tuned/config.json").read_text()
@@ -183,7 +183,7 @@ def test_a_classifier_of_texts_goes_there_and_back(hf, torch, tune, name):
     assert model.config.id2label == {0: "a", 1: "b"}
     tokenizer = hf.AutoTokenizer.from_pretrained("tuned")
     inputs = tokenizer(TEXTS * 10, padding=True, truncation=True, return_tensors="pt")
-    assert_predicts("texts.csv", load_strictly(model, torch)(**inputs).logits)
+    assert_predicts("a.csv", load_strictly(model, torch)(**inputs).logits)
 
 
 @pytest.mark.slow

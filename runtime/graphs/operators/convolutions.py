@@ -79,7 +79,7 @@ def _convolve_shifts(window: _Window, x: Array, weight: Array) -> Array:
 
 
 def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
-    """Multiplies patches for the weight's gradient, in half of XLA's time on a CPU."""
+    """Multiplies patches, as XLA's weight gradient crawls with groups or in a loop."""
     dx, _ = jax.vjp(partial(_convolve, window), *saved)[1](dy)
     # The barriers keep XLA from fusing copies into loops that it cannot vectorize.
     x, dy = lax.optimization_barrier((_pad(window, saved[0]), dy))

@@ -11,7 +11,7 @@ Two more arguments come from the interpreter, for rows that name them:
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 Row = Callable[..., Any]
@@ -45,3 +45,13 @@ def list_arguments(function: Row) -> frozenset[str]:
 def find_row(name: str) -> Row | None:
     """Returns the row of an operator such as `add.Tensor`, if it has one."""
     return OPERATORS.get(name) or OPERATORS.get(name.partition(".")[0])
+
+
+def find_call_problem(op: str, names: Iterable[str]) -> str | None:
+    """Says what the table lacks for a call with these arguments, if anything."""
+    if (function := find_row(op)) is None:
+        return f"the operator `{op}` is not supported"
+    for name in names:
+        if name not in list_arguments(function) or name in SUPPLIED:
+            return f"the argument `{name}` of `{op}` is not supported"
+    return None

@@ -8,6 +8,7 @@ Arguments are those of the ATen schema, with NumPy's arrays and dtypes for PyTor
 import functools
 import inspect
 import keyword
+import zlib
 
 import jax
 import jax.numpy as jnp
@@ -20,6 +21,21 @@ from diamond.runtime.models.example_keys import make_example_keys
 
 DROPPED = {"device", "layout", "pin_memory", "memory_format", "non_blocking"}
 DROPPED |= {"generator"}
+
+
+class Random(np.random.Generator):
+    def __init__(self, name, dtype=np.float32):
+        super().__init__(np.random.PCG64(zlib.crc32(name.encode())))
+        self.dtype = dtype
+
+    def floats(self, *shape):
+        return np.asarray(self.normal(size=shape), self.dtype)
+
+    def ties(self, *shape):
+        return self.floats(*shape).round()
+
+    def sizes(self, count, low=1, high=4):
+        return self.integers(low, np.add(high, 1), count).tolist()
 
 
 def import_torch():

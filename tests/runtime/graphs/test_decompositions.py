@@ -1,12 +1,15 @@
 """Common calls that export breaks into rows keep their values and their gradients."""
 
+import functools
+
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
 from diamond.runtime.graphs.graph import Input
 from diamond.runtime.graphs.interpreter import run_graph
-from tests.runtime.graphs.aten import import_torch
+from tests.runtime.graphs.aten import Random, import_torch
 
 # Zeros, ties and the bounds of activations.
 X = np.float32([[0, 0, 0, 0], [1, -1, 3, -3], [0.5, 2, 2, 6], [-2, 0, 1, 0.3]])
@@ -84,3 +87,71 @@ def test_strides_into_the_memory_of_a_view_are_refused(view):
     inputs = [Input("float", X.shape)]
     with pytest.raises(ValueError, match=r"as_strided.* needs a contiguous"):
         trace(module, lambda x: [view(x).as_strided([3], [2], 1)], inputs, True)
+
+
+def assert_graph_matches(function, x, module=None):
+    """Traces a function, compares its values and gradients, and returns the graph."""
+    torch = import_torch()
+    from diamond.runtime.graphs.tracing import read_weights, trace
+
+    module = module or torch.nn.Identity()
+    graph = trace(module, lambda x: [function(x)], [Input("float", x.shape)], True)
+    tensor = torch.tensor(x[1:], requires_grad=True)  # Another batch size.
+    expected = function(tensor)
+    expected.sin().sum().backward()
+
+    def run(x):
+        y = run_graph(graph, [x], read_weights(module))[0][0]
+        return jnp.sin(y).sum(), y
+
+    gradient, y = jax.jit(jax.grad(run, has_aux=True))(x[1:])
+    np.testing.assert_allclose(y, expected.detach(), 1e-5, 1e-5)
+    np.testing.assert_allclose(gradient, tensor.grad, 1e-4, 1e-4)
+    return graph
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["LSTM", "GRU", "RNN"])
+def test_a_recurrent_layer_is_not_unrolled(name):
+    torch = import_torch()
+    torch.manual_seed(0)
+    layer = getattr(torch.nn, name)(3, 4, batch_first=True)
+    x = Random(name).floats(3, 5, 3)
+    assert len(assert_graph_matches(lambda x: layer(x)[0], x, layer).nodes) < 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "rank"),
+    [
+        ("nearest", 2),
+        ("nearest-exact", 3),
+        ("linear", 1),
+        ("bilinear", 2),
+        ("bicubic", 2),
+        ("trilinear", 3),
+    ],
+)
+def test_interpolation_agrees_with_pytorch(mode, rank):
+    torch, r = import_torch(), Random(mode)
+    resize = functools.partial(torch.nn.functional.interpolate, mode=mode)
+    size, corners = r.sizes(rank, 3, 11), None if "nearest" in mode else True
+    assert_graph_matches(
+        lambda x: resize(resize(x, scale_factor=1.7), size, align_corners=corners),
+        r.floats(3, 2, *r.sizes(rank, 4, 7)),
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("bilinear", "zeros", False),
+        ("nearest", "border", True),
+        ("bilinear", "reflection", True),
+    ],
+)
+def test_sampling_on_a_grid_agrees_with_pytorch(options):
+    sample = import_torch().nn.functional.grid_sample
+    x = Random("").floats(3, 2, 4, 5)
+    assert_graph_matches(lambda x: sample(x, x[..., :2], *options), x)

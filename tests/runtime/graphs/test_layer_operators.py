@@ -2,7 +2,6 @@
 
 import functools
 import itertools
-import zlib
 
 import jax
 import jax.numpy as jnp
@@ -11,30 +10,13 @@ import pytest
 from jax.sharding import Mesh, PartitionSpec
 from jax.test_util import check_grads
 
-from diamond.runtime.graphs.graph import Input
-from diamond.runtime.graphs.interpreter import run_graph
 from diamond.runtime.graphs.operators.table import OPERATORS, find_row
 from tests.runtime.graphs import aten
-from tests.runtime.graphs.aten import split_arguments, supply
+from tests.runtime.graphs.aten import Random, split_arguments, supply
 
 FILES = ("convolutions", "norms", "pools", "products")
 CASES = {}  # By operator: a function that yields its arguments, and options.
 BOTH = (False, True)
-
-
-class Random(np.random.Generator):
-    def __init__(self, name, dtype=np.float32):
-        super().__init__(np.random.PCG64(zlib.crc32(name.encode())))
-        self.dtype = dtype
-
-    def floats(self, *shape):
-        return np.asarray(self.normal(size=shape), self.dtype)
-
-    def ties(self, *shape):
-        return self.floats(*shape).round()
-
-    def sizes(self, count, low=1, high=4):
-        return self.integers(low, np.add(high, 1), count).tolist()
 
 
 def cases(*names, **options):
@@ -327,74 +309,6 @@ def test_only_a_cpu_gathers_windows(platform):
     text = traced.lower(lowering_platforms=(platform,)).as_text()
     assert ("stablehlo.gather" in text) == (platform == "cpu")
     assert ("stablehlo.scatter" in text) == (platform == "cpu")
-
-
-def assert_graph_matches(function, x, module=None):
-    """Traces a function, compares its values and gradients, and returns the graph."""
-    torch = aten.import_torch()
-    from diamond.runtime.graphs.tracing import read_weights, trace
-
-    module = module or torch.nn.Identity()
-    graph = trace(module, lambda x: [function(x)], [Input("float", x.shape)], True)
-    tensor = torch.tensor(x[1:], requires_grad=True)  # Another batch size.
-    expected = function(tensor)
-    expected.sin().sum().backward()
-
-    def run(x):
-        y = run_graph(graph, [x], read_weights(module))[0][0]
-        return jnp.sin(y).sum(), y
-
-    gradient, y = jax.jit(jax.grad(run, has_aux=True))(x[1:])
-    np.testing.assert_allclose(y, expected.detach(), 1e-5, 1e-5)
-    np.testing.assert_allclose(gradient, tensor.grad, 1e-4, 1e-4)
-    return graph
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["LSTM", "GRU", "RNN"])
-def test_a_recurrent_layer_is_not_unrolled(name):
-    torch = aten.import_torch()
-    torch.manual_seed(0)
-    layer = getattr(torch.nn, name)(3, 4, batch_first=True)
-    x = Random(name).floats(3, 5, 3)
-    assert len(assert_graph_matches(lambda x: layer(x)[0], x, layer).nodes) < 10
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("mode", "rank"),
-    [
-        ("nearest", 2),
-        ("nearest-exact", 3),
-        ("linear", 1),
-        ("bilinear", 2),
-        ("bicubic", 2),
-        ("trilinear", 3),
-    ],
-)
-def test_interpolation_agrees_with_pytorch(mode, rank):
-    torch, r = aten.import_torch(), Random(mode)
-    resize = functools.partial(torch.nn.functional.interpolate, mode=mode)
-    size, corners = r.sizes(rank, 3, 11), None if "nearest" in mode else True
-    assert_graph_matches(
-        lambda x: resize(resize(x, scale_factor=1.7), size, align_corners=corners),
-        r.floats(3, 2, *r.sizes(rank, 4, 7)),
-    )
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "options",
-    [
-        ("bilinear", "zeros", False),
-        ("nearest", "border", True),
-        ("bilinear", "reflection", True),
-    ],
-)
-def test_sampling_on_a_grid_agrees_with_pytorch(options):
-    sample = aten.import_torch().nn.functional.grid_sample
-    x = Random("").floats(3, 2, 4, 5)
-    assert_graph_matches(lambda x: sample(x, x[..., :2], *options), x)
 
 
 def test_an_index_outside_an_embedding_gives_nan():

@@ -129,6 +129,7 @@ MODELS = {
     "own buffer": lambda: Net(keep_average, average=nn.Buffer(torch.ones(6))),
     "assigned buffer": lambda: Net(assign_average, average=nn.Buffer(torch.ones(6))),
     "parameter in a list": keep_in_list,
+    "write under vmap": lambda: Net(lambda s, h: torch.vmap(torch.relu_)(h * 2)),
     "own adapter": add_own_adapter,
     "causal mask": attend_causally,
     "fixed batch": lambda: Net(
@@ -251,6 +252,7 @@ def test_a_refusal_names_the_cause_and_the_line(middle, words):
     [
         (lambda: Net().eval(), "evaluation mode"),
         (lambda: Net(lambda s, h: h * random.random()), "repeat those numbers"),
+        (lambda: Net(assign_average, average=nn.Buffer(torch.tensor(0))), "one dtype"),
         (
             lambda: Net(
                 assign_average, average=nn.Buffer(torch.ones(6), persistent=False)
