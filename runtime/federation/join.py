@@ -276,6 +276,8 @@ class _Site:
         self._duties = SiteDuties(study, site, self._models, self._progress)
         with self._progress.show_activity("compiling"):
             warm_up_island(study.island, self._duties.read_shard(0))
+        if not saved_step:
+            self._duties.show_start()
         # The largest message gathers indices and values from every site.
         shapes = study.session.data.example_shapes().values()
         batch = [(x.dtype.name, x.shape) for x in shapes]

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
+import jax
 import numpy as np
 
 from diamond.compiler.step.state import State
@@ -116,6 +117,13 @@ class SiteDuties:
             yield Message({"kind": "saved", "step": step})
         if instruction.evaluates:
             yield self._evaluate(model, step)
+
+    def show_start(self) -> None:
+        """Shows the held-out metrics of pretrained weights, and sends them nowhere."""
+        session = self._study.session
+        if session.task.load_weights is not None:
+            key = jax.random.key(session.scheme.train.seed)
+            self._evaluate(self._program.init(key), 0)
 
     def _evaluate(self, state: State, step: int) -> Message:
         data, program = self._study.session.data, self._program

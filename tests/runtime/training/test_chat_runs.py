@@ -5,14 +5,18 @@ import random
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 
 import jax
 import numpy as np
 import pytest
+from flax import nnx
 
 import diamond
+from diamond.runtime import devices
 from diamond.runtime.federation import join
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.tasks.user_parts import UserParts
 from diamond.runtime.training.session import open_session
 from diamond.runtime.weights.pretrained_files import decode_files
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
@@ -51,6 +55,7 @@ def load(root, data="", train="steps = 1", rest=""):
         ("llama", 96, 2, ""),
         ("llama", 2048, 1, ""),
         ("gpt2", 32, 12, ""),
+        ("llama", 96, 2, "replicas"),
         ("llama", 96, 2, "tensor"),
         ("llama", 96, 2, "sequence"),
         ("llama", 96, 2, "pipeline(microbatches = 2)"),
@@ -76,6 +81,8 @@ def test_a_batch_has_the_loss_of_its_conversations_one_by_one(
         logs = np.asarray(apply(np.array([ids + [0] * (20 - len(ids))])))[0]
         losses += [-logs[i - 1, ids[i]] for i in targets]
     rest = strategy and f"mesh {{ chip = 2 }}\nparallelism {{ {strategy} over chip }}"
+    if strategy == "replicas":  # Their rows have different numbers of targets.
+        rest = "mesh { chip = 2 }\nreplicas over chip { }"
     result = diamond.run(load(tmp_path, data, rest=rest), tmp_path / "run", tmp_path)
     assert result.loss == pytest.approx(np.mean(losses), abs=1e-10, rel=0)
 
@@ -113,6 +120,36 @@ def test_served_sites_send_neither_chats_nor_a_tokenizer(tmp_path, monkeypatch):
     files = decode_files(inputs["pretrained"])
     assert files["chat_template.jinja"].decode() == TEMPLATE
     assert b"rose" in files["tokenizer.json"]
+
+
+def test_sites_show_their_start_and_return_large_blocks(tmp_path, monkeypatch):
+    text = """model transformer { context = 64 }
+        data chats { files = "{site}.jsonl"; partition = files; held_out = 20 % }
+        train { pretrained = "base"; adapt = lora(rank = 1); steps = 2 }
+        mesh { site = 2 }
+        replicas over site { consistency = local(every = 2) }"""
+    study = Consortium(tmp_path, text, monkeypatch)
+    for folder, site in ((".", 9), ("site0", 0), ("site1", 1)):
+        write_files(tmp_path / folder, f"{site}.jsonl", 40)
+    monkeypatch.chdir(tmp_path)
+    settings = []
+    monkeypatch.setattr(devices, "LARGE_BASE", 100)
+    monkeypatch.setattr(devices, "_set_malloc", settings.append)
+    study.train()
+    assert [site.count("step 0: held out at this") for site in study.sites] == [1, 1]
+    assert sum(devices.MAX_BLOCK_BYTES in x.values() for x in settings) == 2
+
+
+@pytest.mark.usefixtures("fp64")
+def test_a_model_from_python_gets_one_conversation_a_row(tmp_path):
+    write_files(tmp_path)
+    scheme = load(
+        tmp_path, 'held_out = 0; batch = 1; tokenizer = "base/tokenizer.json"'
+    )
+    data = replace(scheme.data, template="plain")
+    scheme = replace(scheme, data=data, train=diamond.Train())
+    parts = UserParts(nnx.Embed(10, 10, rngs=nnx.Rngs(0)))
+    assert open_session(scheme, tmp_path, user_parts=parts).data.num_examples == 12
 
 
 def test_an_imported_model_has_the_loss_of_the_built_in_one(tmp_path, monkeypatch):
