@@ -37,16 +37,19 @@ def format_cell(value: object) -> str:
         ['1,234,567', '0.333333', '007']
     """
     if isinstance(value, int | float):
-        is_count = abs(value) < 1e15 and value == round(value)
-        return f"{value:z,.0f}" if is_count else f"{value:.6g}"
+        is_whole = abs(value) < 1e15 and (abs(value) > 1e5 or value == round(value))
+        return f"{value:z,.0f}" if is_whole else f"{value:.6g}"
     text = UNKNOWN if value is None else str(value)
     return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
 
 
-def format_records(records: Sequence[Mapping[str, Any]]) -> list[list[str]]:
-    """Returns a header and rows, without the columns that are empty throughout."""
-    keys = [k for k in records[0] if any(row.get(k) is not None for row in records)]
-    rows = ([format_cell(row.get(key)) for key in keys] for row in records)
+def format_records(
+    records: Sequence[Mapping[str, Any]], empty: str | None = None
+) -> list[list[str]]:
+    """Returns a header and rows. Without a word for `empty`, blank columns go."""
+    filled = [{k: x for k, x in row.items() if x is not None} for row in records]
+    keys = [key for key in records[0] if empty or any(key in row for row in filled)]
+    rows = ([format_cell(row.get(key, empty)) for key in keys] for row in filled)
     return [[format_cell(key).replace("_", " ") for key in keys], *rows]
 
 

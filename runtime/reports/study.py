@@ -21,7 +21,6 @@ REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),
 }
-TITLES = {"log_rank": "Log-rank test", "medians": "Median survival, with its 95% CI"}
 SPELLINGS = {"aic": "AIC", "auroc": "AUROC", "r": "R"}
 
 
@@ -42,8 +41,12 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
     for name, records in tables.items():
         if name == "survival":
             yield _describe_survival(records, findings.columns.target)
+        elif name == "medians":
+            rows = [row | {"group": _name_group(row["group"])} for row in records]
+            table = format_records(rows, "not reached")
+            yield Section("Median survival, with its 95% CI", table)
         elif name not in ("covariance", "warnings"):
-            title = TITLES.get(name, name.capitalize())
+            title = "Log-rank test" if name == "log_rank" else name.capitalize()
             yield Section(title, format_records(list(map(_spell_statistic, records))))
     if notes:
         yield Section("Notes", notes=[format_cell(row["note"]) for row in notes])
@@ -84,14 +87,16 @@ def describe_flow(flow: Records) -> Section:
 def _describe_cohort(records: Records) -> Section:
     groups = _group(records, "group")
     lines: dict[str, dict[Any, str]] = {}
+    spreads: dict[str, float | None] = {}
     for row in records:
         label, cell = "rows, n", format_cell(row["rows"])
         if row["level"] is not None:
             label = f"{row['column']}: {row['level']}, n (%)"
             cell += "" if row["share"] is None else f" ({100 * row['share']:.1f})"
         elif row["column"] is not None:
-            label, spread = f"{row['column']}, mean (SD)", row["standard_deviation"]
-            cell = "{} ({})".format(*_round_alike([row["mean"], spread], spread, 1))
+            label, deviation = f"{row['column']}, mean (SD)", row["standard_deviation"]
+            spread = spreads.setdefault(label, deviation)  # A line is rounded alike.
+            cell = "{} ({})".format(*_round_alike([row["mean"], deviation], spread, 1))
         lines.setdefault(label, {})[row["group"]] = cell
     table = [["", *map(_name_group, groups)]]
     for label, cells in lines.items():
@@ -105,16 +110,22 @@ def _round_alike(values: list[Any], spread: float | None, decimals: int) -> list
         decimals = max(decimals, 1 - math.floor(math.log10(spread)))
 
     def format_value(x: float) -> str:
-        is_extreme = abs(x) >= 1e6 or 0 < abs(x) < max(10.0**-decimals, 1e-5)
-        return f"{x:.3g}" if is_extreme else f"{x:.{min(decimals, 8)}f}"
+        if abs(x) >= 1e8:
+            return f"{x:.3e}"
+        is_tiny = 0 < abs(x) < max(10.0**-decimals, 1e-5)
+        return f"{x:.2g}" if is_tiny else f"{x:.{min(decimals, 8)}f}"
 
     return [UNKNOWN if x is None else format_value(x) for x in values]
 
 
-def _format_interval(value: float | None, low: float | None, high: float | None) -> str:
+def _format_interval(
+    value: float | None, low: float | None, high: float | None, decimals: int = 2
+) -> str:
     if low is None or high is None:
         return UNKNOWN if value is None else f"{value:.4g}"
-    return "{} ({} to {})".format(*_round_alike([value, low, high], high - low, 2))
+    return "{} ({} to {})".format(
+        *_round_alike([value, low, high], high - low, decimals)
+    )
 
 
 def _format_p_value(p: float | None) -> str:
@@ -144,7 +155,7 @@ def _describe_coefficients(
         if name != INTERCEPT:
             estimates.append(Estimate(format_cell(name), text, *values))
         elif ratio:  # Its exponential is an odds or a rate, and no ratio.
-            text = ""
+            text = "" if rows[1:] else f"{ratio.removesuffix('_ratio')} {text}"
         table.append([format_cell(name), *numbers, text, p_value])
     if not has_errors:
         table = [row[:2] + row[3:4] if ratio else row[:2] for row in table]
@@ -163,7 +174,7 @@ def _describe_survival(records: Records, time_name: str) -> Section:
     table = [["group", time_name, "at risk", "survival (95% CI)"]]
     for name, rows in curves.items():
         for row in (row for row in rows if row["time"] in times):
-            text = _format_interval(row["survival"], row["lower"], row["upper"])
+            text = _format_interval(row["survival"], row["lower"], row["upper"], 3)
             table.append([name, *map(format_cell, (row["time"], row["at_risk"])), text])
     draw = partial(plot_survival, curves, times, time_name)
     return Section("Survival", table, draw=draw)

@@ -16,7 +16,7 @@ from PIL import Image
 
 import diamond
 from tests.helpers.islands import fp64  # noqa: F401
-from tests.helpers.studies import Consortium, write_scheme
+from tests.helpers.studies import TABLE, Consortium, write_scheme
 
 RELEASES = Path(__file__).parents[1] / "releases"
 SCRIPT = "<script>document.body.remove()</script>"
@@ -111,6 +111,14 @@ def test_a_browser_shows_names_as_text_and_draws_the_pictures(study, read, tmp_p
         assert (np.asarray(image.convert("RGB")) == (0, 0x72, 0xB2)).all(-1).sum() > 50
 
 
+@pytest.mark.slow
+def test_the_first_band_is_a_reference(study, call):
+    terms = 'model.terms=[bands(column = "=1+1", edges = [0])]'
+    out = call("run", "s.diamond", "--out=bands", "--set", terms)[1]
+    assert re.search("=under 0 +reference", out)
+
+
+@pytest.mark.slow
 def test_an_unconverged_fit_and_held_out_rows_come_first(read, call):
     copy("b95044f4/sums")
     top = read().partition("Regression of sick = 1")[0]
@@ -122,7 +130,7 @@ def test_an_unconverged_fit_and_held_out_rows_come_first(read, call):
 def test_a_served_run_has_measured_bytes_and_no_secret(read):
     copy("b95044f4/served")
     invitations = json.loads(Path("expected.json").read_text())["used"]
-    keys = [path.read_text().splitlines()[1] for path in Path().rglob("*.key")]
+    keys = [max(path.read_text().split(), key=len) for path in Path().rglob("*.key")]
     shutil.rmtree("run/checkpoints")  # As before the end.
     coordinator, site = read(), read("site0")
     assert "has not finished" in coordinator and "model mlp" in coordinator
@@ -133,7 +141,8 @@ def test_a_served_run_has_measured_bytes_and_no_secret(read):
 
 @pytest.mark.slow
 def test_both_ends_say_what_left_a_site(read, tmp_path, monkeypatch):
-    study = Consortium(tmp_path, write_scheme("", steps=2), monkeypatch)
+    data = TABLE.replace("}", "missing = drop }")
+    study = Consortium(tmp_path, write_scheme("", steps=2, data=data), monkeypatch)
     study.train()
     coordinator, site = read(study.run_dir), read(study.site_dir(1))
     for page in (coordinator, site):

@@ -89,12 +89,17 @@ def test_survival_curves_have_their_numbers_at_risk(draw):
         ("b", 30, None, 0.0, None, None),
     )
     section = describe(table=survival, survival=survival)
-    assert section.table[2] == [ODD, "30", "17", "0.50 (0.30 to 0.60)"]
+    assert section.table[2] == [ODD, "30", "17", "0.500 (0.300 to 0.600)"]
     (ax, below), texts = draw(section)
     assert [line.get_ydata()[-1] for line in ax.lines] == [0.5, 0]
     counts = {each.get_position(): each.get_text() for each in below.texts}
     assert counts == {(0, 0): "40", (30, 0): "17", (0, 1): "50", (30, 1): "-"}
     assert texts.count(ODD) == 3  # the legend, the axis, and the numbers at risk
+
+
+def test_a_median_that_is_not_reached_is_called_so():
+    section = describe(medians=make_records("group median lower", (None, None, 90.0)))
+    assert section.table[1] == ["all", "not reached", "90"]
 
 
 def test_the_first_table():
@@ -103,14 +108,14 @@ def test_the_first_table():
         (None, None, None, 1200, 1.0, None, None),
         (None, None, "a", 400, 1 / 3, None, None),
         ("age", None, None, 1200, None, 61.26, 10.04),
-        ("age", None, "a", 400, None, 0.0512, 0.0213),
+        ("age", None, "a", 400, None, 58.04, 0.92),
         ("sex", "f", None, 300, 0.25, None, None),
         ("sex", "f", "a", None, None, None, None),
     )
     assert describe(description=description).table == [
         ["", "all", "a"],
         ["rows, n", "1,200", "400"],
-        ["age, mean (SD)", "61.3 (10.0)", "0.051 (0.021)"],
+        ["age, mean (SD)", "61.3 (10.0)", "58.0 (0.9)"],
         ["sex: f, n (%)", "300 (25.0)", "-"],
     ]
 
