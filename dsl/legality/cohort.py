@@ -3,12 +3,14 @@
 import datetime
 from collections.abc import Iterator
 
+from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.vocabulary.cohort import Among, Order, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.regime import find_model_entry
 from diamond.dsl.vocabulary.roles import list_cohort_settings
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.tables import MODELS
 
 
 def check_cohort(scheme: Scheme) -> Iterator[Finding]:
@@ -32,6 +34,14 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
         setting = "missing = drop" if name == "missing" else name
         message = f"`{setting}` cannot be used with {other}"
         yield Finding("D050", message, ("data", name), help=advice, is_unbuilt=True)
+    for name in ("event", "offset", "exposure"):
+        is_unread = entry.name and not has_gradients and name not in entry.roles
+        if is_unread and getattr(table, name):
+            message = f"`{name}` has no meaning for `{entry.name}`"
+            others = join_words(row.name for row in MODELS if name in row.roles)
+            yield Finding(
+                "D178", message, ("data", name), help=f"remove it, or use {others}"
+            )
     if table.inputs != () or table.text:
         return
     if has_gradients:
@@ -62,6 +72,8 @@ def _find_problems(
     if not isinstance(term, Within):
         if not term.values:
             yield f"the `values` of {name} are empty", "list one or more"
+        if any(not isinstance(x, str) and abs(x) >= 2**53 for x in term.values):
+            yield f"a value of {name} has too many digits for a number", "quote it"
         return
     bounds = [x for x in (term.minimum, term.maximum) if x is not None]
     try:

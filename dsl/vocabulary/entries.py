@@ -63,11 +63,13 @@ class ModelEntry(TermEntry):
         amount: What its target is, if that cannot be negative.
         has_references: Its results compare the values of a category, so that their
             order matters, and every row needs one.
+        roles: Which of a table's `event`, `offset` and `exposure` it reads.
     """
 
     regime: Regime = Regime()
     amount: Literal["time", "count"] | None = None
     has_references: bool = False
+    roles: tuple[str, ...] = ()
 
 
 @record

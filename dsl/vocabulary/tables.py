@@ -8,6 +8,7 @@ checker, the printer, the Python API and the language reference are all driven b
 See `entries` for the capability flags. `cites` lists keys of `references.bib`.
 """
 
+import functools
 from collections.abc import Iterable
 
 from diamond.dsl.vocabulary import (
@@ -32,27 +33,21 @@ from diamond.dsl.vocabulary.entries import BY_SUMS, CodecEntry, ModelEntry, Rule
 from diamond.dsl.vocabulary.entries import TermEntry as TermEntry
 from diamond.dsl.vocabulary.hardware import Hosts
 
+_OFFSETS = "offset", "exposure"
+_study = functools.partial(ModelEntry, regime=BY_SUMS, has_references=True)
 SUMMARIES = (
-    ModelEntry("describe", sums.Describe, regime=BY_SUMS, has_references=True),
-    ModelEntry(
-        "kaplan_meier",
-        sums.KaplanMeier,
-        regime=BY_SUMS,
-        has_references=True,
-        amount="time",
-    ),
+    _study("describe", sums.Describe, roles=("event",)),
+    _study("kaplan_meier", sums.KaplanMeier, roles=("event",), amount="time"),
 )
 MODELS = (
     ModelEntry("mlp", models.Mlp),
     ModelEntry("convnet", models.ConvNet),
     ModelEntry("resnet", models.ResNet),
     ModelEntry("transformer", models.Transformer),
-    ModelEntry("linear", sums.Linear, regime=BY_SUMS, has_references=True),
-    ModelEntry("logistic", sums.Logistic, regime=BY_SUMS, has_references=True),
-    ModelEntry(
-        "poisson", sums.Poisson, regime=BY_SUMS, has_references=True, amount="count"
-    ),
-    ModelEntry("cox", sums.Cox, regime=BY_SUMS, has_references=True, amount="time"),
+    _study("linear", sums.Linear, roles=_OFFSETS),
+    _study("logistic", sums.Logistic, roles=_OFFSETS),
+    _study("poisson", sums.Poisson, roles=_OFFSETS, amount="count"),
+    _study("cox", sums.Cox, roles=("event", *_OFFSETS), amount="time"),
     *SUMMARIES,
     ModelEntry("kmeans", sums.KMeans, regime=BY_SUMS),
     ModelEntry("components", sums.Components, regime=BY_SUMS),

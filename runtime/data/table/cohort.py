@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from diamond.dsl.diagnostics.wording import did_you_mean, format_count, shorten
+from diamond.dsl.diagnostics.wording import did_you_mean, shorten
 from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.regime import find_model_entry, has_clusters
@@ -46,9 +46,9 @@ class Verdict(NamedTuple):
     has_gap: Mask
     gaps: Counter[str]
 
-    def count(self, rows: Mask | slice) -> Counter[str]:
+    def count_left_out(self, rows: Mask | slice) -> Counter[str]:
         """Counts those of some rows that are left out, under the keys of a `Flow`."""
-        fails = self.failures.any(axis=0)
+        fails = np.asarray(self.failures.any(axis=0))
         masks = {"filtered_out": fails, "incomplete": self.has_gap & ~fails}
         return Counter({key: int(np.sum(x[rows])) for key, x in masks.items()})
 
@@ -62,7 +62,7 @@ class Cohort(NamedTuple):
         required: The columns in which a gap leaves a row out, each with its width.
         ranges: How `within` reads its columns, which may otherwise be names.
         is_weighted: Whether a weight counts as so many rows, and hence 0 as none.
-        left_out: The sum of `Verdict.count` over all rows.
+        left_out: The sum of `count_left_out` over all rows.
     """
 
     config: Table
@@ -132,9 +132,9 @@ def choose_rows(
         blocks, map_in_threads(cohort.judge, blocks), strict=True
     ):
         kept.append(block.keep(~(verdict.failures.any(axis=0) | verdict.has_gap)))
-        left_out += verdict.count(slice(None))
+        left_out += verdict.count_left_out(slice(None))
         gaps += verdict.gaps
-    text = f"`{config.files}` has {format_count(int(count_rows(blocks).sum()), 'row')}"
+    text = f"`{config.files}` has {count_rows(blocks).sum():,} rows"
     if count := left_out["filtered_out"]:
         causes = ["`where`"] * bool(config.where) + ["weight 0"] * cohort.is_weighted
         text += f", {count:,} left out by {' or '.join(causes)}"
@@ -203,6 +203,7 @@ def describe_unmatched(
     """Says that a column with the values `names` lacks a value of the scheme."""
     text = format_value(value)
     listing = ", ".join(f"`{shorten(each)}`" for each in names[:5])
+    advice = f"choose a value such as {listing}" if names else "the column is empty"
     return f"`{setting}` names `{text}`, but no row has that in `{name}`: " + (
-        did_you_mean(text, names[:1000]) or f"choose a value such as {listing}"
+        did_you_mean(text, names[:1000]) or advice
     )

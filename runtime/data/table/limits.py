@@ -155,8 +155,11 @@ def _iter_differences(
         name = f"`{condition.column}` in condition {index + 1} of `where`"
         decides = (num_failures == failures[index]) & ~has_gap
         yield f"{name} alone leaves out", decides & failures[index]
+        is_listed = failures[index] == condition.exclude
+        listed = block.keep(is_listed)  # which spares a search of all rows for each
         for value in condition.values if isinstance(condition, Among) else ():
-            has_value = mark_values(block, condition.column, [value])
+            has_value = is_listed.copy()
+            has_value[is_listed] = mark_values(listed, condition.column, [value])
             subject = f"the value `{format_value(value)}` of {name}"
             yield f"{subject} occurs in", has_value  # Others learn whether it does.
             yield f"{subject} decides on", has_value & decides
@@ -169,7 +172,7 @@ def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
         weights = read_weights(block, str(table.config.weight)) * is_train
         shares = np.isfinite(table.layout.read_numbers(block)) * weights[:, None]
         squares += ((shares / np.where(totals, totals, 1)) ** 2).sum(axis=0)
-    for feature in np.flatnonzero(squares * (limits.min_rows - 0.5) > 1):
+    for feature in np.flatnonzero(squares * (limits.min_rows - 0.5) > 1).tolist():
         name = table.layout.find_column(feature)
         subject = f"given the weights, the mean of `{name}` has the equivalent of"
         raise limits.refuse_rows(subject, "choose more even weights")

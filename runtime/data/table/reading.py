@@ -94,7 +94,9 @@ def open_table(
     blocks = _unify_names(blocks, hints.names)
     columns = list_columns(blocks)
     if config.key is None:  # else other parties may have these columns
-        match_columns(tested, columns, "where")
+        for name in tested:
+            if (match := match_columns([name], columns, "where")[0]) != name:
+                raise DataError(f"`where` names `{name}`: write it as `{match}`")
         for role, name in roles.items():
             match_columns([name], columns, role)
     names = select_columns(config.categories, columns)

@@ -82,7 +82,7 @@ def merge_sites(
     present = {site: scan for site, scan in enumerate(scans) if scan}
     first_site = min(present)
     first_layout = lists_to_tuples(present[first_site][0])
-    site_stats, declarations, unmatched = [], [], table.unmatched
+    site_stats, declarations, unmatched = [], list[Any](), table.unmatched
     for site, scan in present.items():
         layout, stats = lists_to_tuples(align_scan(scan, first_layout))
         fields = zip(ColumnLayout._fields, layout, first_layout, strict=True)
@@ -181,7 +181,7 @@ def _count_flows(table: ScannedTable, data: Any, values: Sequence[str]) -> list[
             verdict = cohort.judge(block)
             column = read_strings(block.read_column(partition.name))
             for site, value in enumerate(values):
-                left_out[site] += verdict.count(mark_names(column, [value]))
+                left_out[site] += verdict.count_left_out(mark_names(column, [value]))
     by_block = list(table.iter_events(data.fingerprint.preprocessing["classes"]))
     events = [np.concatenate(by_block)] if by_block else []
     flows = []

@@ -250,6 +250,12 @@ def test_a_policy_refuses_a_filter_that_singles_out_rows(tables, conditions, mes
         tables.open(f"inputs = [x]; where = [{conditions}]", rows=5)
 
 
+@pytest.mark.parametrize(("events", "told"), [(4, None), (5, 5), (56, None), (60, 60)])
+def test_few_events_or_few_others_are_withheld(tables, events, told):
+    tables.write(y=N, x=N, z=events > N)
+    assert tables.count("event = z", COX, rows=5)[0][-1] == told
+
+
 def test_a_policy_covers_filters_roles_and_weighted_means(tables):
     tables.write(y=N, x=np.where(N < 30, N, None), z=N + 1, w=np.where(N < 29, 1, 999))
     model = POISSON + "\npolicy { columns = [x, y] }"
@@ -280,6 +286,9 @@ def test_the_flow_of_another_site_is_checked(tables, change):
             LOGISTIC,
             "twice",
         ),
+        ("event = x", LOGISTIC, "`event` has no meaning"),
+        ("exposure = x", "describe { }", "`exposure` has no meaning"),
+        (f"where = [among(column = x, values = [{2**53 + 1}])]", MLP, "many digits"),
         ("offset = x", MLP, "gradient descent"),
         ("key = k; missing = drop", MLP, "drop` cannot be used with a `key`"),
         ("inputs = []", "kmeans { }", "no column"),
