@@ -368,6 +368,8 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
 
 
 def _name_model(scheme: Scheme, model: Any) -> tuple[Scheme, Any]:
+    if not isinstance(scheme, Scheme):
+        raise TypeError("expected a `Scheme`: read a file with `diamond.load(path)`")
     is_sums = isinstance(model, Sums)
     return (name_user_sums(scheme, model), None) if is_sums else (scheme, model)
 
