@@ -268,6 +268,7 @@ def _read_table(
     from diamond.runtime.data.table.open import lists_to_tuples
     from diamond.runtime.data.table.pieces import make_exact
     from diamond.runtime.data.table.reading import Reading, open_new_rows
+    from diamond.runtime.data.table.roles import check_logarithms
     from diamond.runtime.data.table.stats import TableStats
     from diamond.runtime.data.table.text_column import open_text_column
 
@@ -307,6 +308,9 @@ def _read_table(
     )
     if find_regime(run.scheme.model).precision == "fp64":
         blocks = make_exact(blocks)
+    check_logarithms(blocks, encoders[0].layout.numbers, run.scheme.model)
+    if data.offset or data.exposure:
+        notices.append("predictions are for an `offset` of 0 and an `exposure` of 1")
     if text:
         text.survey(blocks, data, notices.append, None)
     unseen = Counter[str]()

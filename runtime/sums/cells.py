@@ -12,9 +12,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from diamond.dsl.vocabulary.sums import Components, Regression, get_terms
+from diamond.dsl.vocabulary.sums import (
+    Components,
+    Describe,
+    KaplanMeier,
+    Regression,
+    get_also,
+    get_terms,
+)
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import EVENT
+from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 from diamond.runtime.sums.contract import Columns, StudyRows
 from diamond.runtime.sums.design import Design, Variable
@@ -74,6 +82,12 @@ def _iter_crossed(model: object, columns: Columns) -> Iterator[tuple[_Side, _Sid
         design = Design(get_terms(model), columns)
         side = _Side([*design.variables.values()], design.interactions)
         yield side, side
+    for part in (model, *get_also(model)):
+        if isinstance(part, Describe | KaplanMeier):
+            plain = Design((), columns).variables
+            by = [plain[x] for x in select_columns([part.by or ""], columns.categories)]
+            groups = _Side(by, has_outcome=bool(part.by and not by))
+            yield groups, _Side([*plain.values()] if isinstance(part, Describe) else [])
 
 
 class _SiteTable:

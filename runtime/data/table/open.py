@@ -52,7 +52,12 @@ from diamond.runtime.data.table.levels import (
 )
 from diamond.runtime.data.table.pieces import make_exact
 from diamond.runtime.data.table.reading import Reading, open_table
-from diamond.runtime.data.table.roles import RoleReader, number_clusters, read_events
+from diamond.runtime.data.table.roles import (
+    RoleReader,
+    check_logarithms,
+    number_clusters,
+    read_events,
+)
 from diamond.runtime.data.table.source import (
     RowBlock,
     count_rows,
@@ -300,6 +305,7 @@ def scan_table(
         num_bytes += num_rows * text.row_bytes
     # A category takes one number in memory, and these have a limit of their own.
     category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
+    check_logarithms(blocks, layout.numbers, model)
     roles = RoleReader(config, (), "time" if config.event else entry.amount)
     if config.group and has_clusters(model):
         roles = roles._replace(clusters=number_clusters(blocks, config.group))

@@ -1,5 +1,9 @@
-"""Reads the further columns of a study: events, offsets and clusters."""
+"""Reads the further columns of a study: events, offsets and clusters.
 
+It also finds the values that their use rules out, such as a negative time.
+"""
+
+import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -10,11 +14,14 @@ from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.sums import get_terms
+from diamond.dsl.vocabulary.transforms import Log
 from diamond.runtime.data.dataset import CLUSTER, EVENT, OFFSET, Batch, fold_name
 from diamond.runtime.data.table.cells import MISSING_WORDS
 from diamond.runtime.data.table.columns import Floats, read_numbers, read_strings
 from diamond.runtime.data.table.source import RowBlock, count_rows
 from diamond.runtime.data.table.values import format_value, select_names
+from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
 
@@ -62,6 +69,19 @@ class RoleReader(NamedTuple):
         if self.amount:
             problem = f"but a {self.amount} cannot be negative"
             _refuse_rows(block, name, targets < 0, problem)
+
+
+def check_logarithms(
+    blocks: Sequence[RowBlock], numbers: Sequence[str], model: object
+) -> None:
+    """Raises `DataError` at a value that a `log` of the model's `terms` cannot take."""
+    logs = (term for term in get_terms(model) if isinstance(term, Log))
+    advice = "give `log` a `plus`, list it in `missing_values`, or filter with `where`"
+    for term, block in itertools.product(logs, blocks):
+        for name in select_columns([term.column], numbers):
+            with block.wrap_errors(name):
+                values = read_numbers(block.read_column(name), np.float64) + term.plus
+            _refuse_rows(block, name, values <= 0, "which has no logarithm", advice)
 
 
 def number_clusters(blocks: Sequence[RowBlock], name: str) -> list[NDArray[np.int32]]:

@@ -14,6 +14,8 @@ from tests.helpers.islands import fp64 as fp64
 pytestmark = pytest.mark.usefixtures("fp64")
 LEVELS = {"arm": "ab", "sex": (1, 2), "died": (0, 1), "stage": "xy"}
 DATA = "target = died; inputs = [age, sex]; categories = [arm]"
+TIMES = "target = days; event = died; inputs = [age, sex]; categories = [arm, stage]"
+CURVES = "kaplan_meier { by = arm; every = 30; until = 120 }"
 
 
 def open_study(folder, model, data=DATA, *, count, policy="", **cell):
@@ -42,6 +44,11 @@ def open_study(folder, model, data=DATA, *, count, policy="", **cell):
         ("logistic { }", DATA, {"arm": "a", "died": 0}, "`arm=a` with `died=0`"),
         ("logistic { }", DATA, {"arm": "b", "sex": 1}, "`arm=b` with `sex=1`"),
         ("linear { }", DATA, {"sex": 2, "died": 1}, "`died=1` with `sex=2`"),
+        ("poisson { }", DATA, {"arm": "b", "died": 1}, "`arm=b` with `died=1`"),
+        ("cox { }", TIMES, {"stage": "x", "died": 1}, "`stage=x` with the event"),
+        (CURVES, TIMES, {"arm": "a", "died": 0}, "`arm=a` with no event"),
+        ("describe { by = arm }", TIMES, {"arm": "a", "sex": 1}, "`sex=1`"),
+        ("describe { by = died }", DATA, {"died": 1, "sex": 1}, "`sex=1`"),
         ("linear { }", DATA, {"died": 1}, "of `died=1`:"),
         ("components { }", "inputs = [sex, died]", {"sex": 1, "died": 0}, "`sex=1`"),
         (  # No sum is sent for this cell of references, but the others give it away.
@@ -62,6 +69,11 @@ def test_a_small_cell_is_refused(tmp_path, model, data, cell, message):
     with pytest.raises(DataError, match=f"site 1: .*{message}"):
         open_study(tmp_path, model, data, count=4, **cell)
     assert open_study(tmp_path, model, data, count=4, policy="rows = 2", **cell).passes
+
+
+@pytest.mark.parametrize("model", [CURVES, "describe { by = arm }", "describe { }"])
+def test_a_cell_that_is_not_sent_may_be_small(tmp_path, model):
+    assert open_study(tmp_path, model, TIMES, count=1, sex=1, stage="x").passes
 
 
 @pytest.mark.parametrize("count", [0, 5])

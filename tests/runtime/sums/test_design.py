@@ -8,6 +8,7 @@ import diamond
 from diamond import Bands, Interaction, Linear, Log, Powers, Spline
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
+from diamond.runtime.failures import DataError
 from diamond.runtime.sums.contract import Columns
 from diamond.runtime.sums.design import Design
 from tests.helpers.islands import fp64 as fp64
@@ -131,3 +132,10 @@ def test_held_out_and_new_rows_get_the_same_terms(tmp_path):
     np.testing.assert_allclose(
         found["predictions"], expected.fittedvalues[::9], 0, 1e-10
     )
+
+    (tmp_path / "b.csv").write_text("age,W,ward,dose\n50,1,a,1\n50,0,a,1\n")
+    message = r"b.csv, line 3: column `w` has `0`, which has no logarithm"
+    with pytest.raises(DataError, match=message):
+        diamond.predict(tmp_path / "run", tmp_path / "b.csv")
+    with pytest.raises(DataError, match=message):
+        train(tmp_path, write_scheme(terms), "again")

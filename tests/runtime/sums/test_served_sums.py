@@ -1,11 +1,15 @@
 """Learning by sums through `serve` and `join`."""
 
+from unittest import mock
+
 import pytest
 
 import diamond
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation import join
+from diamond.runtime.federation.site_setup import SiteSetup
 from diamond.runtime.monitoring.status import read_status
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import (
@@ -89,3 +93,12 @@ def test_a_lost_site_is_waited_for_and_a_finished_run_stays(tmp_path, monkeypatc
 def test_no_site_may_be_left_out(tmp_path, monkeypatch):
     with pytest.raises(SetupError, match="needs the rows of all"):
         make_study(tmp_path, monkeypatch, 3).serve(min_sites=2)
+
+
+def test_a_site_with_a_small_cell_sends_nothing_of_its_rows(tmp_path):
+    write_sites(tmp_path, ROWS[400:500], 2)
+    scheme, _ = load_text(write_scheme())
+    setup, link = SiteSetup(scheme, 0, tmp_path, {}, False, print), mock.Mock()
+    with pytest.raises(DataError, match="in the cell of"):
+        setup.open_study(link, print)
+    link.send.assert_not_called()
