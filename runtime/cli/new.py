@@ -109,7 +109,7 @@ def _list_next_commands(directory: Path, scheme_name: str, template: str) -> lis
     row = TEMPLATES[template]
     commands = []
     if row.optional_module and importlib.util.find_spec(row.optional_module) is None:
-        install = shlex.join(make_install_command("diamondc[data]"))
+        install = shlex.join(make_install_command(f"diamondc[{row.extra}]"))
         commands.append(f"{install}  # this template needs {row.optional_module}")
     if directory != Path():
         # `cd` would take a leading dash for an option.

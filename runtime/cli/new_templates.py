@@ -6,9 +6,10 @@ The scheme of a template `x` is the package data `templates/x.diamond.in`.
 import io
 import itertools
 import json
+import math
 import random
 import string
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import resources
 from typing import NamedTuple
 
@@ -24,8 +25,9 @@ class Template(NamedTuple):
         commands: Arguments of the `diamondc` commands to try next, in order. `{file}`
             stands for the scheme's file, and `{name}` for its name.
         make_files: Returns the files beside the scheme.
-        optional_module: A module of the extra `data` that training needs.
+        optional_module: A module of `extra` that the commands need.
         download: The command that gets a pretrained model.
+        extra: The extra that installs `optional_module`.
     """
 
     summary: str
@@ -33,6 +35,7 @@ class Template(NamedTuple):
     make_files: Callable[[], Files] = dict
     optional_module: str | None = None
     download: str | None = None
+    extra: str = "data"
 
 
 def render_project(template: str, name: str) -> Files:
@@ -103,6 +106,33 @@ def _make_site_files() -> Files:
     return files
 
 
+def _make_hospitals() -> Files:
+    """Writes patients as three programs would export them, with gaps and children."""
+    rng = random.Random(0)
+
+    def draw(count: int, mean_days: float, gap: str) -> Iterator[list[str]]:
+        yield ["patient", "age", "sex", "arm", "crp", "days", "status"]
+        for patient in range(count):
+            age, crp = rng.randrange(14, 90), 0.1 + rng.lognormvariate(1.5, 0.8)
+            sex, arm = rng.choice(("female", "male")), rng.choice(("placebo", "drug"))
+            risk = math.exp((age - 60) / 50) * crp**0.3 * (0.7 if arm == "drug" else 1)
+            death, end = rng.expovariate(risk / mean_days), rng.uniform(200, 1800)
+            measured = f"{crp:.1f}" if rng.random() > 0.05 else gap
+            outcome = math.ceil(min(death, end)), "dead" if death < end else "alive"
+            yield list(map(str, (patient, age, sex, arm, measured, *outcome)))
+
+    by_r = "\n".join(map(",".join, draw(600, 1500, "NA")))
+    by_excel = "\r\n".join(map(";".join, draw(450, 2000, ""))).replace(".", ",")
+    header, *rows = ("\t".join(reversed(row)) for row in draw(750, 1200, "-99"))
+    return {
+        "hospital0.csv": by_r.encode(),
+        "hospital1.csv": f"Export of the registry\r\n\r\n{by_excel}".encode(
+            "utf-8-sig"
+        ),
+        "hospital2.tsv": "\n".join([header.upper(), *rows]).encode(),
+    }
+
+
 def _make_model() -> Files:
     return {"model.py": _read("model.py").encode()}
 
@@ -131,6 +161,13 @@ TEMPLATES = {
             "launch {file} --engine actors --hosts 2 --out runs/{name}-actors",
         ),
         _make_site_files,
+    ),
+    "study": Template(
+        "a survival study of three hospitals, with its report",
+        ("run {file}", "report runs/{name} --to report.html"),
+        _make_hospitals,
+        optional_module="pyreadstat",
+        extra="statistics",
     ),
     "own-model": Template(
         "your own Flax model, in a Python file",

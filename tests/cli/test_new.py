@@ -61,7 +61,7 @@ def test_a_template_checks_without_warnings_and_is_formatted(call, template):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("template", [k for k in TEMPLATES if k != "chat"])
+@pytest.mark.parametrize("template", sorted(TEMPLATES.keys() - {"chat", "study"}))
 def test_the_printed_commands_train_a_template(call, template):
     _, out, _ = call("new", "my project", "--template", template)
     cd, *commands = next_commands(out)
@@ -79,6 +79,18 @@ def test_the_printed_commands_train_a_template(call, template):
         assert result["steps"] == 200
         # Guessing among two classes, the fewest of any template, costs ln 2 = 0.69.
         assert result["metrics"]["loss"] < 0.35
+
+
+@pytest.mark.slow
+def test_the_printed_commands_lead_to_the_study_of_the_manual(call):
+    _, run, report = next_commands(call("new", "p", "--template", "study")[1])
+    printed = run_diamondc(*run[1:], cwd="p").stdout
+    scheme, shown = (ROOT / "docs/studies.md").read_text().split("```")[3:6:2]
+    assert scheme.partition("\n\n")[2] in Path("p/p.diamond").read_text()
+    assert set(shown.splitlines()) <= set(printed.splitlines())
+    run_diamondc(*report[1:], cwd="p")
+    # The patients were drawn with a hazard ratio of 0.7.
+    assert "0.70 (0.61 to 0.80)" in Path("p/report.html").read_text()
 
 
 @pytest.mark.slow
