@@ -141,7 +141,7 @@ def test_a_served_run_has_measured_bytes_and_no_secret(read):
 
 @pytest.mark.slow
 def test_both_ends_say_what_left_a_site(read, tmp_path, monkeypatch):
-    data = TABLE.replace("}", "missing = drop }")
+    data = TABLE.replace("scale", "missing = drop; scale")
     study = Consortium(tmp_path, write_scheme("", steps=2, data=data), monkeypatch)
     study.train()
     coordinator, site = read(study.run_dir), read(study.site_dir(1))
