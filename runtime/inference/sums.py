@@ -75,7 +75,8 @@ class SumsPredictor:
         """Applies the model in fp64, on the host, as it was trained."""
         if self.model.predict is None:
             raise InvalidSchemeError(
-                "the model cannot predict: give `sums` a `predict`"
+                "the model cannot predict: `report` shows its tables, and a model of "
+                "your own needs a `predict` in `sums`"
             )
         width, batches = len(self._columns.features), []
         with jax.enable_x64(True), jax.default_device(jax.devices("cpu")[0]):

@@ -23,6 +23,8 @@ def pool_counts(counts: Array, min_rows: int) -> Array:
         >>> pool_counts(np.array([1, 1, 1, 0, 7, 1]), 3).tolist()
         [0, 3, 0, 0, 8, 0]
     """
+    if min_rows == 1:
+        return counts
     total = int(counts.sum())
     if 0 < total < min_rows:
         raise FitError(

@@ -199,7 +199,7 @@ class _Cox:
         if not params["is_done"]:
             return {}
         count, loss = params["used"].sum(), params[LOSS]
-        ratio = max(2 * (params["null_loss"] - loss), 0)
+        ratio = np.maximum(2 * (params["null_loss"] - loss), 0)
         fit = {name: params[name] for name in ("rows", "events")}
         if self.errors == "clustered":
             fit["clusters"] = params["clusters"]

@@ -83,7 +83,7 @@ class _Description:
 
     def init(self, seed: int) -> Arrays:
         shape = len(self.names), len(self.lines)
-        params = {name: np.zeros(shape) for name in ("rows", "mean", "variance")}
+        params: Arrays = {key: np.zeros(shape) for key in ("rows", "mean", "variance")}
         params["weight"] = np.zeros(len(self.names))
         return params | {"passes": np.zeros(()), "notes": np.zeros(len(_NOTES))}
 

@@ -71,7 +71,7 @@ class _Curves:
         curves: Records = []
         medians: Records = []
         for name, counts in zip(self.groups.names, params["counts"], strict=True):
-            if not (curve := _tabulate_curve(self.times, *counts)):
+            if not (curve := _tabulate_curve(self.times, counts, params["slack"])):
                 continue
             curves += [{"group": name} | row for row in curve]
             sizes = {"rows": int(counts.sum()), "events": int(counts[1].sum())}
@@ -102,8 +102,9 @@ class _Curves:
         if params["slack"]:
             yield (
                 "Under a policy, sites pool small counts of neighbouring times, "
-                "so the curves are coarsened. A group's events up to a time may be off "
-                f"by up to {params['slack']:.0f}, and so may its censored rows."
+                "so curves and medians are coarsened. A group's events by a time may "
+                f"be off by up to {params['slack']:.0f}, and so may its censored rows. "
+                "A curve ends where no more rows than that are left."
             )
         if has_test:
             yield "The log-rank test takes all exact times, and is stratified by site."
@@ -112,11 +113,14 @@ class _Curves:
 
 
 @np.errstate(divide="ignore", invalid="ignore")
-def _tabulate_curve(times: list[float], censored: Array, events: Array) -> Records:
+def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
     """Returns a record for each time of the grid, until no row is left."""
     from scipy import special  # Only a table needs it.
 
+    censored, events = counts
     at_risk = (censored + events)[::-1].cumsum()[::-1]
+    # Pooling alone can take the last rows away, and with them the curve to 0.
+    end = max(np.sum(at_risk - events > slack), 1) if slack else len(events)
     is_gap = np.arange(len(events)) % 2
     exposed = np.maximum(at_risk - is_gap * censored / 2, 1)
     survival = np.cumprod(1 - events / exposed)
@@ -132,7 +136,7 @@ def _tabulate_curve(times: list[float], censored: Array, events: Array) -> Recor
             "lower": float(survival[i] / factor[i]) if survival[i] else None,
             "upper": float(min(survival[i] * factor[i], 1)) if survival[i] else None,
         }
-        for i in range(0, len(events), 2)
+        for i in range(0, end, 2)
         if at_risk[gap := max(i - 1, 0)]
     ]
 

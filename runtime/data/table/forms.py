@@ -17,7 +17,8 @@ SETTINGS = {"numbers": "decimal", "times": "dates"}
 # Each is a way out of a value that does not fit its column.
 ADVICE = {
     "input": "add the column to `categories` or leave it out of `inputs`" + TEXT_ADVICE,
-    "target": "use `cross_entropy` for classes (by sums, `logistic`)",
+    "target": "use `cross_entropy` for classes (by sums, `logistic`; for `describe`, "
+    "`target_type = names`)",
     "time": "write times as in `2024-03-31 14:30`",
     **{role: f"choose another `{role}`" for role in ("weight", "offset", "exposure")},
     "event": "name the value that is the event in `event_class`",

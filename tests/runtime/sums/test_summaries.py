@@ -82,6 +82,13 @@ def test_a_policy_coarsens_the_curves_but_not_the_test():
     assert "coarsened" not in read_table(exact, "notes")
 
 
+def test_pooling_takes_no_curve_to_zero():
+    days = np.arange(30.0)
+    event = (days > 3) & (days < 29)
+    ours = fit(KaplanMeier(1, 40), X[:30], days, event=event, site=0, min_rows=5)
+    assert_allclose(read_curve(ours, "survival", None)[-1], 0.2)
+
+
 def test_groups_that_share_no_site_have_no_test():
     ours = fit(CURVES, site=ARM)
     assert not read_table(ours, "log_rank")
@@ -153,6 +160,7 @@ def test_a_part_sees_no_sample_and_rests_once_it_is_done():
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", [1, 4])
 def test_a_run_does_not_depend_on_chunks_or_devices(devices, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(passes, "CHUNK_VALUES", 1)
     x, days, event = make_trial(1500)
     rows = np.c_[x[:, 0], x[:, 1:].argmax(1), days, event]
@@ -164,7 +172,7 @@ def test_a_run_does_not_depend_on_chunks_or_devices(devices, tmp_path, monkeypat
     scheme = diamond.Scheme(
         "trial",
         model=model,
-        data=diamond.Table(f"{tmp_path}/*.csv", "days", **settings),
+        data=diamond.Table("*.csv", "days", **settings),
         mesh=(diamond.Axis("device", devices),),
         replicas=(diamond.Replicas("device"),),
     )
