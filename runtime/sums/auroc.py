@@ -7,9 +7,9 @@ has enough rows. It counts these rows at both ends of their range, to keep the b
 
 import numpy as np
 
+from diamond.runtime.sums.bins import find_pool_ranges
 from diamond.runtime.sums.contract import Arrays, FitError, StudyRows
 from diamond.runtime.sums.linear_model import LinearModel
-from diamond.runtime.sums.moments import Array
 
 NUM_BINS = 512
 
@@ -29,7 +29,7 @@ def count_scores(model: LinearModel, params: Arrays, rows: StudyRows) -> Arrays:
                 f"a site has fewer than the {rows.min_rows} rows of a class that its "
                 "policy asks for behind a count: remove `auroc`"
             )
-        for end, moved in enumerate(_join_bins(own, rows.min_rows)):
+        for end, moved in enumerate(find_pool_ranges(own, rows.min_rows)):
             counts[end, label] = np.bincount(moved, rows.weights[is_own], NUM_BINS)
     return {"binned_scores": counts}
 
@@ -40,15 +40,3 @@ def find_auroc(model: LinearModel, params: Arrays, totals: Arrays) -> Arrays:
     lowest, highest = counts / counts.sum(-1, keepdims=True)
     right, wrong = (lowest[k, 1:] @ np.cumsum(highest[1 - k])[:-1] for k in (1, 0))
     return {"auroc": np.array([1 + right - wrong, max(1 - right - wrong, 0)]) / 2}
-
-
-def _join_bins(bins: Array, min_rows: int) -> tuple[Array, Array]:
-    """Returns the first and the last bin of each row's range, which has `min_rows`."""
-    if min_rows <= 1:
-        return bins, bins
-    edges, taken = [0], 0
-    for end, below in enumerate(np.cumsum(np.bincount(bins)), 1):
-        if taken + min_rows <= below <= len(bins) - min_rows:
-            edges, taken = [*edges, end], below
-    ranges = np.searchsorted(edges, bins, "right")
-    return np.take(edges, ranges - 1), np.take([*edges, NUM_BINS], ranges) - 1

@@ -34,11 +34,6 @@ class Separation(NamedTuple):
     explain: Callable[[str, Arrays], str]
 
 
-def find_references(columns: Columns, mean: Array, spread: Array) -> list[int]:
-    """Returns the first value of each category, which the intercept stands for."""
-    return [i for i in list_references(columns, mean) if spread[i] > 0]
-
-
 def list_references(columns: Columns, mean: Array) -> list[int]:
     """Returns the first value with rows, of each category that no row lacks."""
     return [

@@ -9,6 +9,7 @@ from numpy.testing import assert_allclose
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
 from tests.helpers.regressions import study
 
+pytestmark = pytest.mark.slow  # Importing statsmodels takes seconds.
 SITES = pytest.mark.parametrize("sites", [1, 4])
 WEIGHTS = pytest.mark.parametrize("has_weights", [False, True])
 DATA = {Linear: "stackloss", Logistic: "spector", Poisson: "cpunish"}
