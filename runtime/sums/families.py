@@ -34,7 +34,7 @@ class Family(NamedTuple):
 
     Attributes:
         differentiate: `(scores, y) -> the loss of each row, with two derivatives`.
-        count: `rows -> sums` that do not depend on the parameters.
+        tally: `rows -> sums` that do not depend on the parameters.
         guess: `(totals, products) -> intercepts and weights` to start from. Without
             weights, the fit begins with the null model.
         assess: `(params, totals, their loss) -> the parameters that measure the fit`.
@@ -51,7 +51,7 @@ class Family(NamedTuple):
     """
 
     differentiate: Callable[[Array, Array], likelihoods.Derivatives]
-    count: Callable[[Rows], Arrays]
+    tally: Callable[[Rows], Arrays]
     guess: Callable[[Arrays, Products], Guess]
     assess: Callable[[Arrays, Arrays, Any], Arrays]
     predict: Callable[[Any], Any]
@@ -84,7 +84,7 @@ def make_gaussian(term: Linear, columns: Columns) -> Family:
     sums_logs = not is_plain(term)
     caveat = "The log-likelihood and AIC hold only for rows without weights."
 
-    def count(rows: Rows) -> Arrays:
+    def tally(rows: Rows) -> Arrays:
         sums: Arrays = {"rows": np.array(np.count_nonzero(rows.weights), float)}
         if sums_logs:
             sums["log_weights"] = np.log(rows.weights[rows.weights > 0]).sum()
@@ -98,14 +98,15 @@ def make_gaussian(term: Linear, columns: Columns) -> Family:
         gram, rows = moments.unpack_gram(totals["hessian"][0]), totals["rows"]
         slopes, likelihood = params["weights"][1:, 0], 0.0
         explained = slopes @ moments.find_scatter(gram, term.intercept) @ slopes
-        if loss and (sums_logs or np.isclose(gram[0, 0], rows, rtol=1e-12)):
+        has_residuals = loss and rows > np.count_nonzero(params["spread"])
+        if has_residuals and (sums_logs or np.isclose(gram[0, 0], rows, rtol=1e-12)):
             entropy = rows * (np.log(2 * np.pi * loss / rows) + 1)
             likelihood = (totals.get("log_weights", 0.0) - entropy) / 2
         return _record_fit(rows, loss, loss + explained, likelihood)
 
     return Family(
         likelihoods.squared_error,
-        count,
+        tally,
         guess,
         assess,
         predict=lambda scores: scores[:, 0],
@@ -143,7 +144,7 @@ def make_categorical(term: Logistic, columns: Columns) -> Family:
     if term.firth or term.auroc:
         check_binary("`firth`" if term.firth else "`auroc`")
 
-    def count(rows: Rows) -> Arrays:
+    def tally(rows: Rows) -> Arrays:
         sums: Arrays = {"classes": np.bincount(rows.y, rows.weights, len(classes))}
         if (offsets := get_offsets(rows)) is not None:
             check_binary("an offset")
@@ -175,7 +176,7 @@ def make_categorical(term: Logistic, columns: Columns) -> Family:
 
     return Family(
         partial(likelihoods.cross_entropy, contrasts=contrasts),
-        count,
+        tally,
         guess,
         assess,
         predict=lambda scores: scores @ contrasts.T,
@@ -195,7 +196,7 @@ def make_poisson(term: Poisson, columns: Columns) -> Family:
     """Returns the family of `poisson`, which predicts the mean count."""
     from scipy.special import gammaln  # Other models start without SciPy.
 
-    def count(rows: Rows) -> Arrays:
+    def tally(rows: Rows) -> Arrays:
         (_, y, weights), offsets = rows, get_offsets(rows)
         if (y < 0).any():
             raise FitError(f"`{columns.target}` has a negative count: correct it")
@@ -225,7 +226,7 @@ def make_poisson(term: Poisson, columns: Columns) -> Family:
 
     return Family(
         likelihoods.poisson_deviance,
-        count,
+        tally,
         guess,
         assess,
         predict=lambda scores: jnp.exp(scores[:, 0]),

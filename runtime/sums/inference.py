@@ -55,7 +55,7 @@ def tabulate_coefficients(
 
 def tabulate_covariance(names: Sequence[str], covariance: Array) -> Records:
     """Returns a record for each pair of the coefficients that have a variance."""
-    used = np.flatnonzero(np.diag(covariance) > 0)
+    used = np.flatnonzero(np.diag(covariance) > 0).tolist()
     return [
         {"row": names[i], "column": names[j], "covariance": float(covariance[i, j])}
         for i in used

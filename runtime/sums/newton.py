@@ -38,7 +38,7 @@ class Newton:
     def statistics(self, params: Arrays, rows: Rows) -> Arrays:
         """Sums the loss and its derivatives by the weights."""
         model, (_, y, weights) = self.model, rows
-        counts = model.family.count(rows)
+        counts = model.family.tally(rows)
         design, scores = model.make_design(params, rows)
         losses, slopes, curvatures = model.family.differentiate(scores, y)
         sums = {

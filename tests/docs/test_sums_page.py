@@ -24,8 +24,8 @@ def test_the_hospitals_get_the_fit_of_their_pooled_rows(tmp_path, capsys) -> Non
     scheme = diamond.load(tmp_path / "tumours.diamond")
     result = diamond.run(scheme, tmp_path / "run", tmp_path, progress=False)
     print_result("tumours", result, {}, "text")
-    table = capsys.readouterr().out.split("\n\n")[1]
-    assert f"```\n{table}```" in PAGE
+    table = capsys.readouterr().out.split("\n\n")[2]
+    assert f"```\n{table}\n```" in PAGE
     assert re.findall(r"After (\d+) passes", PAGE) == [str(result.steps)]
 
 

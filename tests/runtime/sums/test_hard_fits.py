@@ -72,10 +72,19 @@ def test_without_an_intercept_the_first_category_keeps_all_values():
     assert_allclose(ours.column("coefficient"), np.insert(expected, 4, 0), rtol=1e-9)
 
 
-@pytest.mark.parametrize("counts", [[3.0, 3.0], [1.0, 7.0], [2e9, 5e9], [1.0, 1e6]])
-def test_a_rate_for_each_count_is_fitted_exactly(counts):
-    ours = study(Poisson(), np.c_[[0.0, 1.0]], np.array(counts))
-    assert_allclose(ours.column("rate_ratio").cumprod(), counts, rtol=1e-8)
+@pytest.mark.parametrize("largest", [10, 10**4, 10**9])
+def test_a_rate_for_each_count_is_fitted_though_the_deviance_is_rounding(largest):
+    for small in range(1, 9):
+        counts = np.array([largest, small, 3.0])
+        ratios = study(Poisson(), np.eye(3)[:, 1:], counts).column("rate_ratio")
+        assert_allclose(ratios * [1, largest, largest], counts, rtol=1e-9)
+
+
+@pytest.mark.parametrize("level", [0, 8, 16])
+def test_one_row_without_a_count_is_separated_among_large_counts(level):
+    x, is_rare = make_columns(3000), np.arange(3000) == 0
+    with pytest.raises(FitError, match="separated by `x3`,"):
+        study(Poisson(), np.c_[x, is_rare], draw(Poisson, x[:, 0] + level) * ~is_rare)
 
 
 def test_firth_adds_half_a_case_to_each_cell():
