@@ -49,8 +49,9 @@ def keep_readings(old_format: int | None) -> Iterator[None]:
         yield
 
 
-def keep_all_inputs(scheme: Scheme, note: LogFn) -> Scheme:
-    """Omits an `inputs = []` that stands for all columns, as checkpoints do."""
+def keep_old_scheme(scheme: Scheme, root: Path, note: LogFn) -> Scheme:
+    """Returns the scheme with the model and the `inputs` that its checkpoints have."""
+    scheme = keep_format_1_model(scheme, root, note)
     data = format_2.unset_empty_inputs(scheme.data, scheme.model)
     if data != scheme.data and not find_regime(scheme.model).has_gradients:
         note(

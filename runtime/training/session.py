@@ -72,11 +72,9 @@ from diamond.runtime.tasks.model_inputs import CALL, describe_call
 from diamond.runtime.tasks.task import make_task
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training import loading
-from diamond.runtime.training.loading import build_task, load_data
 from diamond.runtime.training.options import check_options, count_mesh_devices
 from diamond.runtime.weights.imported import open_imported
 from diamond.runtime.weights.pretrained_files import describe_pretrained
-from diamond.runtime.weights.start import keep_format_1_model
 
 _NO_OVERLAP_MESSAGE = (
     "--overlap has no effect here: it needs `pipelined`, or `local` with a delay, over "
@@ -321,8 +319,8 @@ def open_session(
         imported = open_imported(scheme, root)
     old_format = loading.find_old_format(run_dir, peers)
     with loading.keep_readings(old_format):
-        scheme = loading.keep_all_inputs(keep_format_1_model(scheme, root, note), note)
-        data, template = load_data(
+        scheme = loading.keep_old_scheme(scheme, root, note)
+        data, template = loading.load_data(
             scheme, root, user_data, peers, note, policies, user_parts
         )
     counts_epochs = isinstance(scheme.train.steps, Epochs)
@@ -358,7 +356,7 @@ def open_session(
         inputs, passes = loading.collect_inputs(scheme, data), None
         user_parts = user_parts.with_plugins(scheme, imported, FORMS in inputs)
         if regime.has_gradients:
-            task = build_task(scheme, root, data, template, user_parts, note)
+            task = loading.build_task(scheme, root, data, template, user_parts, note)
             if FORMS in inputs:
                 shapes = data.example_shapes()
                 inputs[CALL] = describe_call(user_parts.loss, template, shapes)

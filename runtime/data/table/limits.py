@@ -17,7 +17,7 @@ from diamond.runtime.data.table.columns import (
     make_row_reader,
     read_strings,
 )
-from diamond.runtime.data.table.conditions import mark_values
+from diamond.runtime.data.table.conditions import mark_gaps, mark_values
 from diamond.runtime.data.table.layout import list_roles
 from diamond.runtime.data.table.open import ScannedTable, scan_table
 from diamond.runtime.data.table.source import RowBlock, find_table_files
@@ -44,7 +44,7 @@ def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> Scanned
         _check_header(table, used)
     if limits.min_rows > 1 or limits.min_train_rows:
         _check_rows(table, limits)
-    if limits.min_rows > 1 and config.where:
+    if limits.min_rows > 1 and (config.where or config.missing == "mean"):
         _check_conditions(table, limits)
     if limits.min_rows > 1 and table.cohort.is_weighted and table.stats.counts:
         _check_weighted_means(table, limits)
@@ -150,6 +150,10 @@ def _iter_differences(
     """Yields the rows on which the filter, a condition or one of its values decides."""
     failures, has_gap, _ = table.cohort.judge(block)
     num_failures = failures.sum(axis=0)
+    for name in table.layout.categories if table.config.missing == "mean" else ():
+        if name in table.cohort.required:
+            lacks = mark_gaps(block.read_column(name)) & (num_failures == 0)
+            yield f"the model leaves out the rows without `{name}`, which are", lacks
     yield "`where` leaves out", (num_failures > 0) & ~has_gap & ~failures[-1]
     for index, condition in enumerate(table.config.where):
         name = f"`{condition.column}` in condition {index + 1} of `where`"
