@@ -72,12 +72,11 @@ def test_without_an_intercept_the_first_category_keeps_all_values():
     assert_allclose(ours.column("coefficient"), np.insert(expected, 4, 0), rtol=1e-9)
 
 
-@pytest.mark.parametrize("largest", [10, 10**4, 10**9])
-def test_a_rate_for_each_count_is_fitted_though_the_deviance_is_rounding(largest):
-    for small in range(1, 9):
-        counts = np.array([largest, small, 3.0])
-        ratios = study(Poisson(), np.eye(3)[:, 1:], counts).column("rate_ratio")
-        assert_allclose(ratios * [1, largest, largest], counts, rtol=1e-9)
+@pytest.mark.parametrize("size", [5, 10, 20])
+def test_the_rounding_of_huge_counts_does_not_stall_a_small_one(size):
+    x = np.c_[make_columns(size), np.arange(size) == 0]
+    ours = study(Poisson(), x, np.r_[1, draw(Poisson, x[1:, 0] + 20) + 1])
+    assert np.r_[1, x[0]] @ ours.column("coefficient") == pytest.approx(0, abs=1e-8)
 
 
 @pytest.mark.parametrize("level", [0, 8, 16])
