@@ -33,6 +33,7 @@ from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.weights.imported import start_model
+from diamond.runtime.weights.start import keep_format_1_model
 
 
 def find_old_format(run_dir: Path | None, peers: Peers) -> int | None:
