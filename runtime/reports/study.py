@@ -119,7 +119,7 @@ def _round_alike(values: list[Any], spread: float | None, decimals: int) -> list
 
 
 def _format_interval(
-    value: float | None, low: float | None, high: float | None, decimals: int = 2
+    value: float | None, low: float | None, high: float | None, *, decimals: int = 2
 ) -> str:
     if low is None or high is None:
         return UNKNOWN if value is None else f"{value:.4g}"
@@ -174,7 +174,9 @@ def _describe_survival(records: Records, time_name: str) -> Section:
     table = [["group", time_name, "at risk", "survival (95% CI)"]]
     for name, rows in curves.items():
         for row in (row for row in rows if row["time"] in times):
-            text = _format_interval(row["survival"], row["lower"], row["upper"], 3)
+            text = _format_interval(
+                row["survival"], row["lower"], row["upper"], decimals=3
+            )
             table.append([name, *map(format_cell, (row["time"], row["at_risk"])), text])
     draw = partial(plot_survival, curves, times, time_name)
     return Section("Survival", table, draw=draw)
