@@ -110,8 +110,7 @@ SUPPORT = {
         "serve": Cell("not yet", "sites meet in rounds", "use `local` with a `quorum`"),
     },
     Need.NON_FINITE: {
-        "compile mesh reference actors compare compare_to plan sweep": WORKS,
-        "serve": Cell("not yet", "a site that diverges is dropped", "remove it"),
+        "compile mesh reference actors serve compare compare_to plan sweep": WORKS
     },
 }
 

@@ -132,6 +132,7 @@ def open_scheme_data(
             with _name_site_in_errors(site, scheme):
                 limits.check_examples(data.datasets[site], read_row)
                 limits.check_weights(data.datasets[site])
+        data = dataclasses.replace(data, min_rows=limits.min_rows)
     elif limits:
         limits.check_weights(data)
     return restore_tree(source, data) if isinstance(data, SiteDataset) else data
@@ -297,6 +298,8 @@ def _open_sites(
                 limits.check_weights(opened[site])
     opened = {s: opened.get(s, opened[first]) for s in sorted((*sites, *absent))}
     data = combine_local_sites(opened, num_sites, scheme, hides_file_names=bool(limits))
+    if limits:
+        data = dataclasses.replace(data, min_rows=limits.min_rows)
     return restore_tree(source, dataclasses.replace(data, absent_sites=absent))
 
 

@@ -62,6 +62,7 @@ class SiteDataset:
         absent_sites: Sites whose files are unavailable and whose entry in `datasets` is
             a substitute. Such a dataset can be used for planning only.
         summaries: What each local site tells the others, until they have been told.
+        min_rows: The fewest rows that the local policies allow behind a count.
     """
 
     datasets: Mapping[int, Dataset]
@@ -70,6 +71,7 @@ class SiteDataset:
     fingerprint: Fingerprint
     absent_sites: tuple[int, ...] = ()
     summaries: tuple[Any, ...] = ()
+    min_rows: int = 1
 
     @property
     def has_all_sites(self) -> bool:

@@ -77,6 +77,13 @@ def _describe_rounds(study: Study) -> list[str]:
     if count_held_out(study.session.data):
         times = format_count(len(evaluated), "time")
         lines.append(f"the sums of metrics over its held-out examples, {times}")
+    if study.binned:
+        lines.append("with those, for `auroc`, counts of each class in bins of scores")
+    if study.skips_batches:
+        lines.append(
+            "each step that is not finite; the coordinator then chooses which batches "
+            "to skip, and repeats the rounds"
+        )
     if num_replicas := sum(map(study.needs_mean, evaluated)):
         times = format_count(num_replicas, "time")
         lines.append(f"its own parameters without compression, {times}")

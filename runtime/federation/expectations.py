@@ -17,7 +17,7 @@ from diamond.runtime.federation import protocol
 from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.federation.protocol import is_count, is_finite
 from diamond.runtime.federation.study import Study
-from diamond.runtime.islands.messages import READY, Array, Layouts
+from diamond.runtime.islands.messages import NON_FINITE, READY, Array, Layouts
 from diamond.runtime.islands.rounds.protocol import SHARE_STATE, Instruction
 from diamond.runtime.training.metrics import CONVERGED
 
@@ -139,8 +139,16 @@ class RoundExpectations:
         if instruction.evaluates:
             fields: dict[str, Callable[[Any], bool]]
             fields = {"count": is_count, "sums": has_sums}
-            reports.append(Expected(protocol.SUMS, step | fields))
+            reports.append(Expected(protocol.SUMS, step | fields, study.bin_layouts))
         return [*reports, Expected("end")] if instruction.ends_run else reports
+
+    def expect_non_finite(self) -> Expected:
+        """Returns the message with which a site asks for a rollback."""
+        fields: dict[str, Callable[[Any], bool]] = {
+            "step": lambda step: is_count(step, self._study.num_steps),
+            "is_state": lambda value: type(value) is bool,
+        }
+        return Expected(NON_FINITE, fields)
 
     def expect_done(self, instruction: Instruction) -> Expected:
         """Returns the message with which a site ends its round."""

@@ -13,16 +13,19 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import NoCompression, Policy, Quorum
 from diamond.dsl.vocabulary.members import find_outer_replicas
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.expectations import check_finite
 from diamond.runtime.federation.protocol import PolicyError, is_count
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.check import find_group_problem
-from diamond.runtime.islands.messages import READY, Layouts, Message
+from diamond.runtime.islands.job import NonFiniteLossError
+from diamond.runtime.islands.messages import NON_FINITE, READY, Layouts, Message
 from diamond.runtime.islands.rounds.protocol import (
     CONTRIBUTE,
     Instruction,
     decode_instruction,
 )
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
 class FinishedError(Exception):
@@ -75,6 +78,12 @@ class GuardedLink:
 
     def send(self, message: Message) -> None:
         """Forwards a message, and notes which reply it calls for."""
+        if message.kind == NON_FINITE:  # The text of an error stays at its site.
+            message = Message(
+                {k: x for k, x in message.header.items() if k != "reason"}
+            )
+        elif self._study.skips_batches:
+            self._check_finite(message)
         if message.kind == READY:
             self._awaited, self._end, self._has_sent_replica = "train", None, False
         elif message.kind == CONTRIBUTE:
@@ -86,6 +95,15 @@ class GuardedLink:
             header["loss"] = fmean(header.pop("losses"))
             message = Message(header, message.arrays)
         self._link.send(message)
+
+    def _check_finite(self, message: Message) -> None:
+        """Raises `NonFiniteError` for a message that would get the site dropped."""
+        try:
+            check_finite(message.header, message.arrays)
+        except ValueError as error:
+            if self._end and message.kind in (CONTRIBUTE, "done"):
+                raise NonFiniteLossError(str(error), self._end) from None
+            raise NonFiniteError(str(error), self._instruction.step) from None
 
     def receive(self) -> Message:
         """Returns the next message, or raises `FinishedError` or `PolicyError`."""
@@ -160,7 +178,11 @@ class GuardedLink:
             require(has_state and step == self._end, f"a jump to step {step:,}")
         # Without training in between, a site would report on a state given to it.
         end = step if given.ends_run else study.find_round_end(step)
-        shard_ids = (s * study.num_sites + self._site for s in range(step, end))
+        batches: Sequence[int] = range(step, end)
+        if study.skips_batches:  # Later ones move up, and none comes twice in a round.
+            asked = sorted({shard // study.num_sites for shard in given.shard_ids})
+            batches = asked if len(asked) == len(batches) else batches
+        shard_ids = (batch * study.num_sites + self._site for batch in batches)
         require(
             given.shard_ids == tuple(shard_ids) and (given.shard_ids or given.ends_run),
             "a round of another length, or on other examples",

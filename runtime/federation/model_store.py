@@ -6,13 +6,11 @@ from typing import Any
 import numpy as np
 
 from diamond.compiler.step.state import State
-from diamond.runtime.failures import RunError
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import Array
 from diamond.runtime.islands.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
 from diamond.runtime.training.run_store import open_store
-from diamond.runtime.training.skipped_batches import NonFiniteError
 
 # Keys in a checkpoint's metadata. See `record.py` for the first.
 HISTORY, IS_COMMON = "history", "is_common"
@@ -59,11 +57,8 @@ class ModelStore:
         self._write(state, history, is_common)
 
     def _write(self, state: State, history: str | None, is_common: bool) -> None:
-        try:
-            self._store.save(state, **{HISTORY: history, IS_COMMON: is_common})
-            self._store.wait()
-        except NonFiniteError as error:
-            raise RunError(f"{error}; try a smaller learning rate") from None
+        self._store.save(state, **{HISTORY: history, IS_COMMON: is_common})
+        self._store.wait()
 
     def update_scheme(self, state: State) -> None:
         """Saves a restored state again if the scheme has changed, e.g. its `keep`."""

@@ -36,6 +36,7 @@ class Record:
         has_model: Whether the coordinator has the model of `result`.
         served: The sites that have the model of `result`.
         format: The run format by whose rules the sites have described their data.
+        left_out: The batches that `non_finite` has skipped.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -47,6 +48,7 @@ class Record:
     has_model: bool = False
     served: list[int] = field(default_factory=list)
     format: int = 2  # whose records lack the key
+    left_out: list[int] = field(default_factory=list)
 
     def add_saved(self, step: int, history: str, best_step: int | None) -> None:
         """Records a checkpoint, and forgets those that the sites delete for it."""

@@ -44,6 +44,7 @@ from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.run_store import WAY_OUT, describe_session
 from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.training.skipped_batches import SkippedBatches
 from diamond.runtime.weights.imported import open_imported
 
 
@@ -231,6 +232,9 @@ def _train(
         def log_event(event: str, **fields: Any) -> None:
             if event == "gone":
                 fields["site"] = fields["member"] % study.num_sites
+            if fields.get("left_out"):
+                record.left_out = list(controller.skipped.batches)
+                reception.save_record()
             journal.log_event(event, **fields)
             absent = transport.list_absent() if event == "gone" else []
             if study.num_sites - len(absent) < min_sites:
@@ -245,6 +249,7 @@ def _train(
             make_schedule(scheme.train),
             journal.metrics_log.evaluations,
             saved_steps,
+            SkippedBatches.from_meta({"left_out": record.left_out}),
             converged_step=journal.metrics_log.converged_step,
         )
         coordinator = RoundCoordinator(

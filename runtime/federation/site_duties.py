@@ -41,7 +41,10 @@ class SiteDuties:
     ) -> None:
         self._study, self._site, self._models = study, site, models
         self._program, self._progress = study.island.program, progress
-        self._measure = make_site_measure(self._program)
+        self._measure = make_site_measure(self._program, study.binned)
+        if study.binned:  # A policy refuses now, and not at the first evaluation.
+            examples, rows = self._read_held_out()
+            study.binned.mark_targets(examples["y"][rows])
 
     def announce(self) -> Message:
         """Tells what the site would train, and from which checkpoints it can."""
@@ -125,16 +128,20 @@ class SiteDuties:
             key = jax.random.key(session.scheme.train.seed)
             self._evaluate(self._program.init(key), 0)
 
-    def _evaluate(self, state: State, step: int) -> Message:
-        data, program = self._study.session.data, self._program
+    def _read_held_out(self) -> tuple[Batch, Array]:
+        data = self._study.session.data
         examples = data.held_out()
         rows = np.arange(len(next(iter(examples.values()))))
         if isinstance(data, SiteDataset):
             rows = data.held_out_by_site()[self._site]
+        return examples, rows
+
+    def _evaluate(self, state: State, step: int) -> Message:
+        program = self._program
         params = program.local_params(state)
-        sums = self._measure(params, examples, rows)
+        sums = self._measure(params, *self._read_held_out())
         if metrics := average_sums(program.task, [sums]).overall:
             summary = format_metrics(metrics)
             self._progress.note(f"step {step:,}: held out at this site: {summary}")
         header = {"step": step, "count": sums.num_examples, "sums": sums.totals}
-        return Message({"kind": protocol.SUMS, **header})
+        return Message({"kind": protocol.SUMS, **header}, sums.bins)

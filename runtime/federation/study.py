@@ -16,6 +16,7 @@ import numpy as np
 
 from diamond.compiler.islands.island import Island
 from diamond.compiler.step.state import State
+from diamond.compiler.step.task import PREDICTED
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme
@@ -25,7 +26,6 @@ from diamond.dsl.vocabulary.roles import get_partition, replicas_agree_after
 from diamond.runtime.checkpoints import leaves, resize
 from diamond.runtime.data.dataset import Dataset, LogFn
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
@@ -37,7 +37,7 @@ from diamond.runtime.islands.rounds.state_transfer import (
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.schedule import crosses_multiple
 from diamond.runtime.training.session import Session, open_session
-from diamond.runtime.training.site_metrics import check_sums_suffice
+from diamond.runtime.training.site_metrics import choose_bins
 
 # Devices round the initial weights differently, in about the seventh digit.
 START_TOLERANCE = 1e-4
@@ -92,6 +92,7 @@ class Study:
     Attributes:
         session: The scheme with its task and plan.
         island: The steps of one site, which are compiled on first use.
+        binned: How a site counts for `auroc`, if it does, in arrays of `bin_layouts`.
         has_exchange: Returns whether the sites exchange in a zero-based step.
         num_sites: Size of the outermost mesh axis.
         num_steps: Length of the run.
@@ -102,11 +103,11 @@ class Study:
         self.session = session
         scheme, task = session.scheme, session.task
         self.num_sites, self.num_steps = scheme.mesh[0].size, scheme.train.steps
-        if count_held_out(session.data):
-            check_sums_suffice(task)
         shapes = session.data.example_shapes()
         with wrap_value_errors():
             self.island = Island(scheme, task, session.plan, shapes, devices)
+        self.binned = choose_bins(self.island.program, session.data)
+        self.bin_layouts = [self.binned.layout] if self.binned else []
         self._course = max((x.course for x in session.plan.agreements), default=())
         self.has_exchange = self.island.has_collectives
         self.step_examples = self.island.program.plan.batch
@@ -114,6 +115,11 @@ class Study:
             assert isinstance(session.data, SiteDataset)
             own = session.data.datasets.values()
             self.step_examples = sum(data.num_examples or 0 for data in own)
+
+    @property
+    def skips_batches(self) -> bool:
+        """Whether a value that is not finite rolls all sites back, past its batch."""
+        return self.session.scheme.train.non_finite != "stop"
 
     def find_round_end(self, start: int) -> int:
         """Returns the number of steps taken after the round that begins at `start`."""
@@ -151,7 +157,8 @@ class Study:
         link = estimate_link_bytes(self.session.scheme, self.session.plan)
         num_replicas = sum(map(self.needs_mean, self.list_evaluated_steps()))
         in_rounds = link.step.sent * self.num_steps if link else 0.0
-        return in_rounds + num_replicas * count_bytes(self.replica_layouts)
+        in_bins = len(self.list_evaluated_steps()) * count_bytes(self.bin_layouts)
+        return in_rounds + in_bins + num_replicas * count_bytes(self.replica_layouts)
 
     def init(self) -> State:
         """Returns the initial state of a site."""
@@ -200,7 +207,8 @@ class Study:
     def sum_names(self) -> list[str]:
         """The values that an evaluation sums over a site's held-out examples."""
         task, shapes = self.session.task, self.session.row_shapes
-        return sorted(jax.eval_shape(task.measure, trace_model_state(task), shapes))
+        outputs = jax.eval_shape(task.measure, trace_model_state(task), shapes)
+        return sorted(outputs.keys() - {PREDICTED})
 
     @cached_property
     def digest(self) -> str:

@@ -21,6 +21,7 @@ from diamond.runtime.federation.pieces import PIECE, Pieces
 from diamond.runtime.federation.reception import Guest, Reception
 from diamond.runtime.federation.relay import Relay
 from diamond.runtime.federation.study import Study
+from diamond.runtime.islands import messages
 from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.islands.rounds import protocol as rounds
 from diamond.runtime.islands.rounds.protocol import (
@@ -155,6 +156,8 @@ class SiteTransport:
             site.batches = deque(batches)
             reports += self._open_next_batch(member, site)
         site.guest.owed.expect(reports)
+        if self._study.skips_batches:
+            site.guest.owed.allow(self._expectations.expect_non_finite())
         header = encode_instruction(instruction, kind=message.kind).header
         return Message(header | {"history": self._history}, message.arrays)
 
@@ -233,7 +236,8 @@ class SiteTransport:
                 return
             case protocol.SUMS:
                 site.evaluates_at = None
-                sums = Sums(header["sums"], header["count"] if header["sums"] else 0)
+                count = header["count"] if header["sums"] else 0
+                sums = Sums(header["sums"], count, message.arrays)
                 try:
                     average_sums(self._study.session.task, [sums])
                 except (ArithmeticError, ValueError):
@@ -244,6 +248,9 @@ class SiteTransport:
             case rounds.SHARE_STATE if message.arrays[0] != site.instruction.step:
                 self._reception.drop(guest, "sent the state of another step")
                 return
+            case messages.NON_FINITE:
+                subject = f"site {guest.site} found a value of step {header['step']:,}"
+                message = Message({**header, "reason": f"{subject} not finite"})
             case "saved":
                 if not self._record_checkpoint(site):
                     return

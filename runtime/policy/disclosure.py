@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, shorten
 from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary import Auroc
 from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.consistency import ByLoss
 from diamond.dsl.vocabulary.data import Table
@@ -138,6 +139,7 @@ def describe_metrics(scheme: Scheme, data: Dataset, plan: Plan) -> list[str]:
     evaluations = format_count(len(range(every, end, every)) + 1, "evaluation")
     lines.append(
         f"at {evaluations}, the sums of the metrics over its held-out examples"
+        + (", and counts in bins of scores" if Auroc() in scheme.train.metrics else "")
     )
     if count := count_averages(scheme):
         size = format_bytes(count_average_bytes(plan, axis.name))

@@ -9,6 +9,8 @@ import numpy as np
 from diamond.runtime.sums.contract import FitError
 from diamond.runtime.sums.moments import Array
 
+NUM_SCORE_BINS = 512
+
 
 def pool_counts(counts: Array, min_rows: int) -> Array:
     """Returns counts that are 0 or at least `min_rows`, with the same total.
@@ -59,3 +61,27 @@ def find_pool_ranges(bins: Array, min_rows: int) -> tuple[Array, Array]:
     first[order] = bins[order[np.repeat(ends - sizes, sizes)]]
     last[order] = bins[order[np.repeat(ends - 1, sizes)]]
     return first, last
+
+
+def count_by_label(
+    bins: Array, labels: Array, min_rows: int, weights: Array | None = None
+) -> Array:
+    """Counts rows as `[ends, labels 0 and 1, bins]`, at both ends of their pools."""
+    counts = np.zeros((2, 2, NUM_SCORE_BINS))
+    for label in range(2):
+        is_own = labels == label
+        own = None if weights is None else weights[is_own]
+        for end, moved in enumerate(find_pool_ranges(bins[is_own], min_rows)):
+            counts[end, label] = np.bincount(moved, own, NUM_SCORE_BINS)
+    return counts
+
+
+def bound_auroc(counts: Array) -> Array:
+    """Returns the area under the ROC curve of such counts, and how far it may err.
+
+    Bins leave the order of some pairs of rows open. Those count as ties, so the area
+    errs by at most half their share.
+    """
+    lowest, highest = counts / counts.sum(-1, keepdims=True)
+    right, wrong = (lowest[k, 1:] @ np.cumsum(highest[1 - k])[:-1] for k in (1, 0))
+    return np.array([1 + right - wrong, max(1 - right - wrong, 0)]) / 2

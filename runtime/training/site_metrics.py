@@ -6,6 +6,7 @@ If every process can read all sites' data, the engine evaluates it directly. Oth
 each process evaluates its own sites, and only sums of metrics leave the process.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -15,14 +16,18 @@ import jax
 import numpy as np
 
 from diamond.compiler.program.program import Program
-from diamond.compiler.step.task import Task
+from diamond.compiler.step.task import PREDICTED, Task
+from diamond.dsl.vocabulary import Auroc, BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
 from diamond.runtime.sums.passes import PassDataset
+from diamond.runtime.tasks.tracing import trace_model_state
+from diamond.runtime.training.binned_auroc import BinnedAuroc, report_auroc
 from diamond.runtime.training.engine import Evaluation, as_misfit
 from diamond.runtime.training.metrics import Metrics
 
@@ -32,6 +37,7 @@ class Sums(NamedTuple):
 
     totals: Metrics
     num_examples: int
+    bins: Sequence[Any] = ()  # the counts of `BinnedAuroc`, if it is used
 
 
 ROWS_WITHOUT_BATCH = 4096
@@ -69,34 +75,53 @@ def open_private_sites(
     """Returns an evaluation of `(params, examples)` by sums, if the data needs one.
 
     Raises:
-        InvalidSchemeError: As for `check_sums_suffice`.
+        InvalidSchemeError: As for `choose_bins`.
     """
     # The batches of a pass have no examples, so its program cannot evaluate any.
     if not isinstance(data, SiteDataset) or (
         data.has_all_sites and not isinstance(data, PassDataset)
     ):
         return None
-    if any(site.num_held_out for site in data.counts):
-        check_sums_suffice(program.task)
-    measure = make_site_measure(program)
+    measure = make_site_measure(program, choose_bins(program, data))
     return partial(_evaluate_federated, program.task, data, measure, peers)
 
 
-def check_sums_suffice(task: Task) -> None:
-    """Raises `InvalidSchemeError` unless the task's metrics are sums over sites."""
+def choose_bins(program: Program, data: Dataset) -> BinnedAuroc | None:
+    """Returns how private sites count for `auroc`, or None if sums are all they need.
+
+    Raises:
+        InvalidSchemeError: If a metric needs the examples of all sites in one place.
+    """
+    task, train = program.task, program.scheme.train
+    if not count_held_out(data):
+        return None
     if task.is_joint:
         raise InvalidSchemeError(
             "the loss compares examples across sites, but each site's data is private: "
             "set `held_out = 0`"
         )
-    if task.score is not None:
-        raise InvalidSchemeError(
-            "`metrics` needs the examples of all sites, but each site's data is "
-            "private: set `held_out = 0`, or remove `metrics`"
-        )
+    if task.score is None:
+        return None
+    outputs = jax.eval_shape(
+        task.measure, trace_model_state(task), data.example_shapes()
+    )
+    if (
+        isinstance(data, SiteDataset)
+        and isinstance(train.loss, CrossEntropy | BinaryCrossEntropy)
+        and task.predictions is not None  # The loss is the scheme's.
+        and Auroc() in train.metrics
+        and set(task.scored_names) <= {"auroc", "accuracy"}
+        and getattr(logits := outputs[PREDICTED], "ndim", 0) in (1, 2)
+    ):
+        return BinnedAuroc(train.loss, logits.size // len(logits), data.min_rows)
+    raise InvalidSchemeError(
+        "`metrics` needs the examples of all sites, but each site's data is private: "
+        "set `held_out = 0`, or remove `metrics`; only `auroc` works from counts, for "
+        "a classifier with a built-in loss and a `partition`"
+    )
 
 
-def make_site_measure(program: Program) -> MeasureFn:
+def make_site_measure(program: Program, binned: BinnedAuroc | None) -> MeasureFn:
     """Returns a function that sums `Task.measure` over some rows of the examples."""
     measure = program.executables.measure_locally
     regime = find_regime(program.scheme.model)
@@ -107,13 +132,19 @@ def make_site_measure(program: Program) -> MeasureFn:
 
     def sum_metrics(params: Any, examples: Batch, rows: Integers) -> Sums:
         totals: Metrics = defaultdict(float)
+        logits = []
         for start in range(0, len(rows), batch_size):
             chunk = rows[start : start + batch_size]
             batch = {name: array[chunk] for name, array in examples.items()}
             with jax.default_device(device):
-                for name, values in measure(params, batch).items():
-                    totals[name] += float(np.asarray(values).sum(dtype=np.float64))
-        return Sums(dict(totals), len(rows))
+                measured = jax.device_get(measure(params, batch))
+            logits.append(measured.pop(PREDICTED, None))
+            for name, values in measured.items():
+                totals[name] += float(values.sum(dtype=np.float64))
+        if binned is None:
+            return Sums(dict(totals), len(rows))
+        counts = binned.count(np.concatenate(logits or [[]]), examples["y"][rows])
+        return Sums(dict(totals), len(rows), [counts])
 
     return sum_metrics
 
@@ -121,14 +152,23 @@ def make_site_measure(program: Program) -> MeasureFn:
 def average_sums(task: Task, by_site: Sequence[Sums]) -> Evaluation:
     """Returns the metrics over all sites and at each one."""
 
-    def average(totals: Mapping[str, float], count: int) -> Metrics:
-        return task.report({n: x / count for n, x in totals.items()}) if count else {}
+    def average(
+        totals: Mapping[str, float], count: int, bins: Sequence[Any]
+    ) -> Metrics:
+        if not count:
+            return {}
+        means = task.report({name: x / count for name, x in totals.items()})
+        # Scores that are not finite would all fall into one bin, and look like chance.
+        return means | report_auroc(bins if math.isfinite(sum(totals.values())) else ())
 
     overall = Counter[str]()
     for sums in by_site:
         overall.update(sums.totals)
     count = sum(sums.num_examples for sums in by_site)
-    return Evaluation(average(overall, count), [average(*sums) for sums in by_site])
+    bins = [counts for sums in by_site for counts in sums.bins]
+    return Evaluation(
+        average(overall, count, bins), [average(*sums) for sums in by_site]
+    )
 
 
 def _evaluate_federated(
@@ -141,12 +181,19 @@ def _evaluate_federated(
 ) -> Evaluation:
     """Evaluates the local sites, then combines the metric sums of all processes."""
     # A site's sums are empty if another process owns it.
-    sums = [measure(params, examples, rows).totals for rows in data.held_out_by_site()]
-    # Take each site from a single process, so that none is counted twice.
-    for peer_sums in peers.all_gather(sums):
-        sums = [local or remote for local, remote in zip(sums, peer_sums, strict=True)]
+    measured = [measure(params, examples, rows) for rows in data.held_out_by_site()]
+
+    def gather(values: list[Any]) -> list[Any]:
+        # Take each site from a single process, so that none is counted twice.
+        for remote in peers.all_gather(values):
+            values = [x or y for x, y in zip(values, remote, strict=True)]
+        return values
+
+    sums = gather([each.totals for each in measured])
+    bins = [[x.tolist() for x in each.bins if each.totals] for each in measured]
+    bins = gather(bins) if task.score else bins
     counts = [site.num_held_out for site in data.counts]
-    evaluation = average_sums(task, list(map(Sums, sums, counts)))
+    evaluation = average_sums(task, list(map(Sums, sums, counts, bins)))
     return evaluation if len(counts) > 1 else Evaluation(evaluation.overall)
 
 

@@ -131,12 +131,14 @@ class RoundMember:
             lambda i: self._duties.read_shard(ids[i]), len(metrics), len(ids)
         ) as batches:
             for batch in batches:
-                self._state, outputs = engine.step(self._state, batch)
+                try:
+                    self._state, outputs = engine.step(self._state, batch)
+                except NonFiniteError:  # of the exchange, whose cause may lie earlier
+                    self._read_losses(metrics)
+                    raise
                 metrics.append(outputs)
 
-        # A late member has joined a later round by now, so reread the instruction.
-        start = self._instruction.step
-        losses = [read_loss(m, step) for step, m in enumerate(metrics, start)]
+        losses = self._read_losses(metrics)
         # Replicas need averaging only on a loose axis, along which they may diverge.
         sends_replica = self._instruction.sends_replica and self._axis.is_loose
         frozen = self._island.program.executables.frozen
@@ -146,6 +148,11 @@ class RoundMember:
             header[CONVERGED] = is_done
         self._link.send(Message(header, replica))
         self._ahead.end_round(self._state, self._instruction.group)
+
+    def _read_losses(self, metrics: Sequence[Outputs]) -> list[float]:
+        # A late member has joined a later round by now, so reread the instruction.
+        start = self._instruction.step
+        return [read_loss(each, step) for step, each in enumerate(metrics, start)]
 
     def _take_lead(self, instruction: Instruction) -> list[Outputs]:
         """Starts a round, and returns the metrics of its steps that were run ahead."""

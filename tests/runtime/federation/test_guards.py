@@ -210,7 +210,6 @@ def test_the_daily_quota_spans_runs(tmp_path):
     [
         ("", {"sites": 1}, "two or more sites"),
         ("consistency = asynchronous", {}, "parameter server"),
-        ("", {"train": "non_finite = skip"}, "non_finite"),
     ],
 )
 def test_schemes_that_sites_cannot_train_are_refused(clauses, settings, reason):
