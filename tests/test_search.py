@@ -72,3 +72,9 @@ def test_own_sums_are_searched(tmp_path):
     trials, best = diamond.sweep(scheme, tmp_path / "out", tmp_path, model=mean)
     assert [trial.step for trial in trials] == [4, 1]
     assert best.metrics["loss"] == trials[0].value
+
+
+@pytest.mark.parametrize("function", ["run", "sweep"])
+def test_a_file_name_is_no_scheme(function, tmp_path):
+    with pytest.raises(TypeError, match=r"diamond\.load"):
+        getattr(diamond, function)("a.diamond", tmp_path)
