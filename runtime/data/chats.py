@@ -91,10 +91,8 @@ def read_model_files(
             text = PLAIN if name == "plain" else find_file(root, name).read_bytes()
             files |= dict.fromkeys({FOR_TOOLS} & {*files} | {TEMPLATE}, text)
     if "tokenizer.json" not in files:
-        raise DataError(
-            "`chats` needs a `tokenizer.json`: set `pretrained` to a downloaded "
-            "model's directory that has one, or set `tokenizer`"
-        )
+        fix = f"download the model to `{base}`" if base else "set `pretrained`"
+        raise DataError(f"`chats` needs a `tokenizer.json`: {fix}, or set `tokenizer`")
     return files
 
 
@@ -124,7 +122,7 @@ def open_chats(
         train, held_out = split_held_out(
             size, min(config.held_out, MAX_HELD_OUT / size)
         )
-    unseen = Counter(other.read(index).tobytes() for index in held_out)
+    unseen = Counter(other.read(index).tobytes() for index in held_out.tolist())
     for index in train[np.isin(source.lengths[train], other.lengths[held_out])]:
         unseen.pop(source.read(index).tobytes(), None)
     if num_seen := len(held_out) - unseen.total():

@@ -54,6 +54,9 @@ class ProgressLink:
             record = {"step": step, "loss": loss, "examples_per_second": round(rate, 1)}
             self._log.write(record)
             self._losses, self._window_start = [], now
+        elif len(self._losses) == step:  # No mean has been shown yet.
+            for number, loss in enumerate(losses, start + 1):
+                self._progress.report_loss(number, loss)
 
     def receive(self) -> Message:
         """Returns the next message."""

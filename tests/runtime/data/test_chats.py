@@ -293,6 +293,12 @@ def test_a_template_has_limits(source, cause):
         ChatTemplate({TEMPLATE: source.encode()}).render(QA)
 
 
+def test_a_missing_base_is_named(tmp_path):
+    scheme = load_text('data chats { files = "c" }\ntrain { pretrained = "smol" }')[0]
+    with pytest.raises(DataError, match="download the model to `smol`"):
+        open_scheme_data(scheme, tmp_path)
+
+
 def test_conversations_as_text_are_pointed_to_chats(tmp_path, notes):
     write_chats(tmp_path / "c.jsonl", [QA] * 9)
     (tmp_path / "c.txt").write_text('A book about {"messages": []}')

@@ -125,7 +125,7 @@ def test_served_sites_send_neither_chats_nor_a_tokenizer(tmp_path, monkeypatch):
 def test_sites_show_their_start_and_return_large_blocks(tmp_path, monkeypatch):
     text = """model transformer { context = 64 }
         data chats { files = "{site}.jsonl"; partition = files; held_out = 20 % }
-        train { pretrained = "base"; adapt = lora(rank = 1); steps = 2 }
+        train { pretrained = "base"; adapt = lora(rank = 1); steps = 4 }
         mesh { site = 2 }
         replicas over site { consistency = local(every = 2) }"""
     study = Consortium(tmp_path, text, monkeypatch)
@@ -135,7 +135,10 @@ def test_sites_show_their_start_and_return_large_blocks(tmp_path, monkeypatch):
     settings = []
     monkeypatch.setattr(devices, "LARGE_BASE", 100)
     monkeypatch.setattr(devices, "_set_malloc", settings.append)
+    losses = {}
+    study.sites[0].report_loss = losses.__setitem__
     study.train()
+    assert [*losses] == [1, 2]
     assert [site.count("step 0: held out at this") for site in study.sites] == [1, 1]
     assert sum(devices.MAX_BLOCK_BYTES in x.values() for x in settings) == 2
 
