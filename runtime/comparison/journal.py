@@ -1,6 +1,6 @@
 """Keeps finished measurements in a file, so that a command goes on after a kill.
 
-The first line is `{"format": 1}`. Each later one is a JSON array: the parts of a key,
+The first line is `{"format": 2}`. Each later one is a JSON array: the parts of a key,
 then its value. Lines are only appended, and a later one replaces an earlier one of the
 same key. A line that cannot be read, as a kill may leave, is measured again.
 """
@@ -17,8 +17,9 @@ from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.storage.files import open_regular, sync, try_flock
 from diamond.runtime.storage.untrusted_json import parse_json
 
-FORMAT = 1
-_HEADER = json.dumps({"format": FORMAT}).encode()
+# Format 2 only adds keys, those for reports, so a journal of format 1 is appended to.
+FORMAT = 2
+_HEADERS = [json.dumps({"format": number}).encode() for number in (1, FORMAT)]
 
 Key = tuple[str | float | None, ...]
 
@@ -127,8 +128,9 @@ def open_result(journal: Path, note: Callable[[str], None]) -> Journal:
 def _check_header(path: Path, lines: list[bytes], command: str, way_out: str) -> None:
     line, *rest = lines
     # A kill may have torn even this line, but any JSON object starts like it.
-    is_torn = _HEADER.startswith(line) and all(x.startswith(b"[") for x in rest)
-    if line == _HEADER or (line and is_torn):
+    is_start = any(header.startswith(line) for header in _HEADERS)
+    is_torn = is_start and all(x.startswith(b"[") for x in rest)
+    if line in _HEADERS or (line and is_torn):
         return
     header = None
     with contextlib.suppress(ValueError):
@@ -148,7 +150,7 @@ def _append(path: Path, line: bytes) -> None:
         try_flock(file.fileno())  # Appending alone is not atomic on NFS.
         size = os.fstat(file.fileno()).st_size
         if size == 0:
-            line = _HEADER + b"\n" + line
+            line = _HEADERS[-1] + b"\n" + line
         elif os.pread(file.fileno(), 1, size - 1) != b"\n":
             line = b"\n" + line  # A torn line must not swallow this one.
         file.write(line)
