@@ -14,7 +14,7 @@ from diamond.dsl.syntax.printer import (
     format_statement,
     format_term,
 )
-from diamond.dsl.vocabulary.arguments import Field, list_fields
+from diamond.dsl.vocabulary.arguments import Field, Unlisted, list_fields
 from diamond.dsl.vocabulary.block_forms import BLOCKS, BlockForm
 from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.optax.signatures import (
@@ -146,7 +146,7 @@ def _takes(field: Field) -> str:
 def _default(field: Field) -> str:
     if field.is_required:
         return "needed"
-    if field.default is None:
+    if field.default in (None, Unlisted()):
         return ""
     return f"`{format_node(build_node(field.default, field))}`"
 

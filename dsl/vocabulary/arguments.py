@@ -23,6 +23,27 @@ from diamond.dsl.vocabulary.type_hints import (
 )
 
 
+class Unlisted(tuple[Any, ...]):
+    """The default of a list that means something else if it is given empty.
+
+    Example:
+        >>> list(Unlisted()), Unlisted() == ()
+        ([], False)
+    """
+
+    __slots__ = ()
+    __hash__ = tuple.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Unlisted)
+
+    def __ne__(self, other: object) -> bool:
+        return not isinstance(other, Unlisted)
+
+    def __repr__(self) -> str:  # It is part of the keys of caches.
+        return "Unlisted()"
+
+
 def arg(doc: str, *, default: Any = MISSING, **spec: Any) -> Any:
     """Declares a term's argument, like `dataclasses.field`.
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
-from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.arguments import Term, Unlisted, arg
 from diamond.dsl.vocabulary.cohort import Among, Order, Within
 from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.plugins import PluginData, _partition_arg
@@ -136,10 +136,10 @@ class Table(Term):
     files: str = arg("file pattern or directory, relative to the scheme")
     target: str | None = _column_arg("targets; `kmeans` and `components` have none")
     batch: int = arg("global batch size", default=256, minimum=1)
-    inputs: tuple[str, ...] | None = arg(
+    inputs: tuple[str, ...] = arg(
         "input columns, with `*` as a wildcard; defaults to all otherwise unused "
         "columns",
-        default=None,
+        default=Unlisted(),
         allows_bare_name=True,
     )
     categories: tuple[str, ...] = arg(

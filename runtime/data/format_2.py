@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TypeVar
 
+from diamond.dsl.vocabulary.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import list_cohort_settings
@@ -40,5 +41,5 @@ def unset_empty_inputs(config: T, model: object) -> T:
     """Keeps the old meaning of `inputs = []`, which gradient descent also has."""
     is_old = applies_to(config) or find_regime(model).has_gradients
     if is_old and isinstance(config, Table) and config.inputs == ():
-        return replace(config, inputs=None)
+        return replace(config, inputs=Unlisted())
     return config

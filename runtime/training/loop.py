@@ -296,7 +296,8 @@ class _Loop:
         ):
             self.log.write_evaluation(step, metrics, site_metrics)
         self.progress.report_evaluation(step, metrics)
-        self.progress.note(f"step {step:,}: held out: {format_metrics(metrics)}")
+        if metrics:
+            self.progress.note(f"step {step:,}: held out: {format_metrics(metrics)}")
         if (worst := find_worst_site(site_metrics)) is not None:
             summary = format_metrics(site_metrics[worst])
             self.progress.note(f"step {step:,}: worst site, {worst}: {summary}")

@@ -273,3 +273,7 @@ def test_every_citation_splits_into_plain_text():
         assert not re.search(r"[\\{}]", fields["title"] + "".join(fields["authors"])), (
             key
         )
+
+
+def test_the_inputs_of_a_table_are_a_tuple_by_default():
+    assert (*diamond.Table("a.csv").inputs, "age") == ("age",)

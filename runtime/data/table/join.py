@@ -23,6 +23,7 @@ import numpy as np
 import pyarrow as pa
 
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.vocabulary.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.roles import PARTY, list_shared_columns
@@ -177,7 +178,9 @@ def join_tables(
     # Round 1: find the keys that all parties have.
     def open_party(party: int) -> tuple[PartyFiles, tuple[list[str], list[str]]]:
         pattern = config.files.replace(PARTY, str(party))
-        own = dataclasses.replace(config, files=pattern, inputs=config.inputs or None)
+        own = dataclasses.replace(
+            config, files=pattern, inputs=config.inputs or Unlisted()
+        )
         files = _open_files(own, root, loss, key, log)
         names = list(list_columns(files.blocks))
         if not files.blocks[0].file.is_format_1:
@@ -373,7 +376,7 @@ def _select_party_columns(
         matches = match_columns(patterns, itertools.chain(*column_names), setting)
         return tuple(name for name in matches if name in column_names[party])
 
-    inputs = match_local(config.inputs or (), "inputs")
+    inputs = match_local(config.inputs, "inputs")
     categories = match_local(config.categories, "categories")
     # Test `config.inputs`, not `inputs`: if the patterns match only other parties'
     # columns, this party must not fall back to using all of its columns.
@@ -383,7 +386,7 @@ def _select_party_columns(
     if not columns:
         raise DataError("no input columns; each party needs at least one")
     return dataclasses.replace(
-        config, inputs=inputs or None, categories=categories
+        config, inputs=inputs or Unlisted(), categories=categories
     ), columns
 
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from diamond.dsl.vocabulary.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_targets
 from diamond.dsl.vocabulary.partition import ByColumn
@@ -204,7 +205,7 @@ def _choose_numeric_inputs(
     # A model would memorize a patient ID or a date, so such columns are inputs only if
     # `inputs` names them explicitly.
     reserved = {target, *roles.values(), *categories}
-    if config.inputs is not None:
+    if config.inputs != Unlisted():
         matches = match_columns(config.inputs, kinds, "inputs")
         inputs = [name for name in matches if name not in categories]
         if target in inputs:

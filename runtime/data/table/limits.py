@@ -54,7 +54,7 @@ def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> Scanned
 def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
     """Refuses to send column names that may be the values of a row."""
     config = table.config
-    named = {config.target, *(config.inputs or ()), *config.categories}
+    named = {config.target, *config.inputs, *config.categories}
     for block in table.blocks:
         line = block.file.dialect.header if block.file.dialect else 0
         if (config.header or line > 1) and not named.issuperset(used):

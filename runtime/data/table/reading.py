@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from diamond.dsl.diagnostics.wording import did_you_mean, shorten
+from diamond.dsl.vocabulary.arguments import Unlisted
 from diamond.dsl.vocabulary.cohort import Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
@@ -76,7 +77,7 @@ def open_table(
     if config.key is not None:
         roles["key"] = config.key
     tested = [condition.column for condition in config.where]
-    named = (*tested, *roles.values(), *(config.inputs or ()), *config.categories)
+    named = (*tested, *roles.values(), *config.inputs, *config.categories)
     hints = _make_hints(config, [name for name in named if "*" not in name])
     hints = hints._replace(is_format_1=format_1.applies_to(config))
     blocks = open_blocks(root, config.files, log, hints)
@@ -101,7 +102,11 @@ def open_table(
             match_columns([name], columns, role)
     names = select_columns(config.categories, columns)
     others = [n for n in columns if n not in roles.values() and not is_unnamed(n)]
-    inputs = others if config.inputs is None else select_columns(config.inputs, columns)
+    inputs = (
+        others
+        if config.inputs == Unlisted()
+        else select_columns(config.inputs, columns)
+    )
     inputs = [name for name in inputs if name != config.key and not config.text]
     # Later roles take precedence. A name can be made from a number, but not vice versa.
     uses = dict.fromkeys(tested, "name") | _list_ranges(config)

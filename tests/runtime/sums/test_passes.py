@@ -244,7 +244,9 @@ def test_no_column_singles_out_a_few_rows(tmp_path, name, usual, odd, error):
 
     def train_with(num_odd):
         values = pa.array([odd] * num_odd + [usual] * (len(ROWS) - num_odd))
-        rows = ROWS.set_column(ROWS.column_names.index(name), name, values)
+        # The odd rows are in one cell of the other columns, which a policy counts too.
+        rows = ROWS.take([0] * 5 + [*range(5, len(ROWS))]).set_column(0, "age", ROWS[0])
+        rows = rows.set_column(ROWS.column_names.index(name), name, values)
         write_sites(tmp_path, rows, 2, row_group_size=3)
         return train(tmp_path, text)
 
