@@ -8,7 +8,7 @@ from diamond.dsl.legality.finding import Finding
 from diamond.dsl.vocabulary.cohort import Among, Order, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.regime import find_model_entry
-from diamond.dsl.vocabulary.roles import list_cohort_settings
+from diamond.dsl.vocabulary.roles import has_private_files, list_cohort_settings
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import MODELS
 
@@ -18,16 +18,23 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
     table, entry = scheme.data, find_model_entry(scheme.model)
     if not isinstance(table, Table):
         return
-    for setting in ("where", "levels"):
+    for setting in ("where", "levels", "fold"):
         for term in getattr(table, setting):
             for message, advice in _find_problems(term, table):
                 yield Finding("D058", message, ("data", setting), help=advice)
+    if not all(isinstance(term, Among) for term in table.fold):
+        advice = "list the values with `among`"
+        yield Finding("D058", "`fold` takes no range", ("data", "fold"), help=advice)
+    if table.may_differ and not has_private_files(scheme):
+        message = "`may_differ` has no meaning unless sites have files of their own"
+        advice = "remove it, or set `partition = files`"
+        yield Finding("D178", message, ("data", "may_differ"), help=advice)
     # A model that learns by sums may yet come from Python.
     has_gradients = scheme.model is not None and entry.regime.has_gradients
     for name in list_cohort_settings(table):
         if table.key is not None:
             other, advice = "a `key`", "remove it, and prepare each party's file"
-        elif has_gradients and name not in ("where", "missing"):
+        elif has_gradients and name not in ("where", "missing", "fold"):
             other, advice = "gradient descent", "use a model that learns by sums"
         else:
             continue

@@ -204,6 +204,14 @@ class Table(Term):
         "the order of categories and classes", default=(), family="order"
     )
     sheet: str | None = _detected_arg("the sheet of workbooks that have several")
+    may_differ: tuple[str, ...] = arg(
+        "columns whose labels or scale really differ between the sites' files",
+        default=(),
+        allows_bare_name=True,
+    )
+    fold: tuple[Within | Among, ...] = arg(
+        "values of categories that all count as `other`", default=(), family="condition"
+    )
 
 
 @record

@@ -6,6 +6,7 @@ These facts hold for any scheme, whether or not it is legal.
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from diamond.dsl.vocabulary.centralization import Gossip
@@ -186,8 +187,13 @@ def list_shared_columns(table: Table) -> dict[str, str]:
     return {role: name for role, name in columns.items() if name is not None}
 
 
+def unset_may_differ(data: object) -> object:
+    """Returns a data term without the setting that has no effect on its examples."""
+    return replace(data, may_differ=()) if isinstance(data, Table) else data
+
+
 def list_cohort_settings(table: Table) -> list[str]:
     """Returns the settings in use that choose rows, order levels or give events."""
-    names = "where", "levels", "event", "event_class", "offset", "exposure"
+    names = "where", "levels", "event", "event_class", "offset", "exposure", "fold"
     used = [name for name in names if getattr(table, name) != getattr(Table, name)]
     return used + ["missing"] * (table.missing == "drop")

@@ -33,7 +33,7 @@ from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Range, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
 from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import has_population
+from diamond.dsl.vocabulary.roles import has_population, unset_may_differ
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.checkpoints.layout import MESH_FIELD, drop_layout
 from diamond.runtime.data.dataset import CONTENTS_KEY, NUMBERED_FILE_KEY, Fingerprint
@@ -341,7 +341,7 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
     train = scheme.train
     fields = {
         "model": to_text(scheme.model),
-        "data": to_text(scheme.data),
+        "data": to_text(unset_may_differ(scheme.data)),
         OPTIMIZER_FIELD: to_text(train.optimizer),
         "train.loss": to_text(train.loss),
         "train.seed": str(train.seed),

@@ -127,6 +127,7 @@ class Fingerprint:
         preprocessing: JSON-serializable state that inference needs to preprocess new
             inputs, such as the tokenizer, class names or column means.
         flow: For each site, how many rows of a table were left out and used.
+        scans: What sites with tables of their own have said of them, by site.
     """
 
     digests: Mapping[str, str]
@@ -135,6 +136,7 @@ class Fingerprint:
     legacy_digest: Callable[[], str] | None = None
     preprocessing: Mapping[str, Any] = field(default_factory=dict)
     flow: Sequence[Mapping[str, int | None]] = ()
+    scans: Mapping[int, Any] = field(default_factory=dict)
 
     def __call__(self) -> str:
         """Deprecated: returns one SHA-256 of all data, as `fingerprint()` used to."""

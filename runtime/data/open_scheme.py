@@ -300,6 +300,9 @@ def _open_sites(
     data = combine_local_sites(opened, num_sites, scheme, hides_file_names=bool(limits))
     if limits:
         data = dataclasses.replace(data, min_rows=limits.min_rows)
+    if is_table and is_whole:
+        told = dataclasses.replace(data.fingerprint, scans=dict(enumerate(scans)))
+        data = dataclasses.replace(data, fingerprint=told)
     return restore_tree(source, dataclasses.replace(data, absent_sites=absent))
 
 

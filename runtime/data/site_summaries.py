@@ -199,7 +199,9 @@ def gather_site_metadata(
     if not isinstance(data, SiteDataset) or data.has_all_sites:
         return data
     own, check = list(data.summaries), partial(check_summary, keys=_FILE_KEYS)
-    return _combine_sites(data.datasets, coalesce(own, all_gather(own), check))
+    whole = _combine_sites(data.datasets, coalesce(own, all_gather(own), check))
+    fingerprint = dataclasses.replace(whole.fingerprint, scans=data.fingerprint.scans)
+    return dataclasses.replace(whole, fingerprint=fingerprint)
 
 
 def coalesce(

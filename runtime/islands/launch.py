@@ -28,7 +28,7 @@ from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import MetricsCallback
-from diamond.runtime.training.preflight import preflight
+from diamond.runtime.training.preflight import check_sites, preflight
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
@@ -90,6 +90,7 @@ def launch_islands(
         run = stack.enter_context(
             open_run(run_dir, scheme.name, steps=scheme.train.steps)
         )
+        check_sites(session, run, progress.note)
         job = Job(session, run, progress.note)
         saved, _ = job.store.recover()
         start_step = job.store.latest_step or 0

@@ -12,10 +12,15 @@ from diamond.dsl.vocabulary.consistency import ByLoss
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import find_inter_site_axis, find_site_axis
+from diamond.dsl.vocabulary.roles import (
+    find_inter_site_axis,
+    find_site_axis,
+    has_private_files,
+)
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.site_summaries import shares_class_counts
+from diamond.runtime.data.table.scans import escape_text, list_measured
 from diamond.runtime.data.user_arrays import FORMS
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
@@ -61,6 +66,8 @@ def describe_statistics(
         if stats.counts:
             listing = _list_names(layout.numbers, "column")
             lines.append(f"the count, mean and variance of {listing}")
+        if has_private_files(scheme):
+            lines += _describe_profile(config, layout)
         for name, values in zip(layout.categories, stats.categories, strict=True):
             lines.append(f"of {_quote(name)}, {_list_names(values, 'value')}")
         if config.weight:
@@ -106,6 +113,15 @@ def describe_exchanges(scheme: Scheme, plan: Plan, passes: Passes | None) -> lis
             "statistics of its batch, or the weight of its loss, at every step"
         )
     return lines
+
+
+def _describe_profile(config: Table, layout: object) -> list[str]:
+    parts = []
+    if names := list_measured(layout, config.exposure):
+        parts.append(f"the rounded mean and spread of {_list_names(names, 'column')}")
+    if config.missing != "refuse":
+        parts.append("the percentage of missing values in each column")
+    return [f"to compare the sites, {part}" for part in parts]
 
 
 def _describe_cohort(config: Table) -> list[str]:
@@ -165,8 +181,7 @@ def count_loss_steps(scheme: Scheme, plan: Plan, policies: Iterable[Policy]) -> 
 
 def _quote(name: object) -> str:
     """Quotes a name, whose control characters must not rewrite the terminal."""
-    text = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in str(name))
-    return f"`{shorten(text)}`"
+    return f"`{shorten(escape_text(str(name)))}`"
 
 
 def _list_names(names: Sequence[object], noun: str) -> str:

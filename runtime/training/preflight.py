@@ -18,8 +18,10 @@ from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, make_batch_shapes
 from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.table.comparison import MAX_LINES, WAY_OUT, compare_sites
 from diamond.runtime.data.user_datasets import FunctionDataset, count_held_out
 from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
+from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.tasks.metrics import list_metrics
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.engine import Engine
@@ -68,6 +70,21 @@ def preflight(session: Session, note: LogFn, num_shards: int = 1) -> None:
     for direction in describe_directions(train):
         note(direction)
     check_data(data, task, train.steps, num_shards)
+
+
+def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
+    """Compares the tables of sites. A run that has a checkpoint only gets warnings.
+
+    Raises:
+        DataError: If a column seems to mean other things at different sites.
+    """
+    if len(scans := session.data.fingerprint.scans) < 2:
+        return
+    if grave := compare_sites(scans, session.scheme.data, note):
+        text = "\n".join([*map(str, grave[:MAX_LINES]), WAY_OUT])
+        if not session.peers.run_on_first(run.list_saved_steps):
+            raise DataError(text)
+        note(f"warning: {text}")
 
 
 def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -> None:

@@ -28,7 +28,7 @@ from diamond.runtime.storage.run_layout import DISCLOSURES
 from diamond.runtime.training.engine import Backend
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import MetricsCallback
-from diamond.runtime.training.preflight import preflight, try_evaluation
+from diamond.runtime.training.preflight import check_sites, preflight, try_evaluation
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.run_store import RunStore, open_store
@@ -124,6 +124,7 @@ def run_session(
     with fail_together(peers):
         preflight(session, progress.note)
     with open_run(out, scheme.name, peers, steps, stop) as run, explain_memory:
+        check_sites(session, run, progress.note)
         engine = open_engine(session, progress.note)
         limit_kept_memory(sum(x.elements for x in engine.frozen_tensors))
         store = open_store(session, run, progress.note, session.engine, engine)

@@ -25,6 +25,7 @@ from diamond.runtime.data.table.cells import (
     may_contain,
 )
 from diamond.runtime.data.table.columns import Floats, hash_values, read_strings
+from diamond.runtime.data.table.folds import fold_column
 from diamond.runtime.data.table.layout import ColumnLayout
 from diamond.runtime.data.table.source import HIVE_NULL, RowBlock
 from diamond.runtime.data.table.stats import TableStats
@@ -95,6 +96,7 @@ class InputEncoder(NamedTuple):
         vocabularies = zip(self.layout.categories, self.stats.categories, strict=True)
         for name, values in vocabularies:
             column = read_strings((read_names or block.read_column)(name))
+            column = fold_column(self.config, name, column)
             if column.null_count and self.config.missing == "refuse":
                 row = pc.index(column.is_null(), True).as_py()
                 raise DataError(
@@ -227,6 +229,7 @@ def read_new_rows(
                 (known[s] for s in spellings if s in known), spellings[-1]
             )
         column = pc.take(pa.array(names, pa.string()), pc.index_in(column, texts))
+        column = fold_column(encoder.config, name, column)
         if encoder.is_hashed:
             return column
         is_known = pc.is_in(

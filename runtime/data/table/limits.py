@@ -18,6 +18,7 @@ from diamond.runtime.data.table.columns import (
     read_strings,
 )
 from diamond.runtime.data.table.conditions import mark_gaps, mark_values
+from diamond.runtime.data.table.folds import OTHER, fold_column, is_folded
 from diamond.runtime.data.table.layout import list_roles
 from diamond.runtime.data.table.open import ScannedTable, scan_table
 from diamond.runtime.data.table.source import RowBlock, find_table_files
@@ -91,8 +92,16 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
         if usual is not None:
             departures.add_departures(train, x[is_used], usual)
         for name in named:
-            missing, groups = _group_rows(block, name)
+            folding = config if name in layout.categories else None
+            missing, groups = _group_rows(block, name, folding)
             for value, positions in groups:
+                if (
+                    folding
+                    and value == OTHER
+                    and minimum == 1
+                    and is_folded(config, name)
+                ):
+                    continue  # Every site lists it, and no sum singles it out.
                 first_rows.setdefault((name, value), (block, positions[0]))
                 tally.add((name, value), rows[positions[is_train[positions]]])
             if name in layout.categories and is_used[missing].any():
@@ -112,7 +121,8 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
         raise limits.refuse_rows(
             f"{block.locate(row)}: this value of `{name}`{others} would leave the "
             "site, each behind",
-            "merge rare values, or do not use the column",
+            "merge rare values, as the scheme's `fold` does for a category, or do not "
+            "use the column",
         )
     for cell in departures.list_small():
         if isinstance(cell, int):
@@ -201,11 +211,14 @@ def _iter_blocks(table: ScannedTable) -> Iterator[tuple[RowBlock, Integers, Any,
         start += block.num_rows
 
 
-def _group_rows(block: RowBlock, name: str) -> tuple[Integers, Iterator[Any]]:
+def _group_rows(
+    block: RowBlock, name: str, folding: Table | None = None
+) -> tuple[Integers, Iterator[Any]]:
     """Returns the rows that lack a column, and each of its values with its rows."""
     with block.wrap_errors(name):
-        encoded = read_strings(block.read_column(name)).combine_chunks()
-    encoded = encoded.dictionary_encode()
+        column = read_strings(block.read_column(name))
+    column = fold_column(folding, name, column) if folding else column
+    encoded = column.combine_chunks().dictionary_encode()
     codes = encoded.indices.cast(pa.int64()).fill_null(-1).to_numpy()
     order = np.argsort(codes, kind="stable")
     starts = np.searchsorted(codes[order], np.arange(len(encoded.dictionary)))

@@ -38,6 +38,7 @@ from diamond.runtime.data.table.conditions import mark_values
 from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.doubts import list_name_doubts, list_row_doubts
 from diamond.runtime.data.table.examples import ExampleReader
+from diamond.runtime.data.table.folds import fold_stats
 from diamond.runtime.data.table.inputs import InputEncoder, OneHotRows
 from diamond.runtime.data.table.layout import (
     ColumnLayout,
@@ -313,6 +314,7 @@ def scan_table(
     def build(
         split: HeldOutSplit, stats: TableStats, is_large: bool = False
     ) -> ScannedTable:
+        stats = fold_stats(config, layout, stats, is_exact, log)
         parts = config, root, loss, blocks, layout, split, stats, reading, roles
         unmatched = find_unmatched(cohort, blocks, log)
         table = ScannedTable(*parts, is_large, limit, text, model, cohort, unmatched)

@@ -1,13 +1,15 @@
 """Validates the statistics of a table that another site has sent.
 
-A *scan* is the pair `(ColumnLayout, TableStats)` after a JSON round trip. If there are
-any, a third entry has the keys of `find_unmatched` and the orders that files declare.
+A *scan* is the pair `(ColumnLayout, TableStats)` after a JSON round trip. A third entry
+has the keys of `find_unmatched` and the orders that files declare, and a fourth the
+`Profile`. Stored scans may lack both.
 This module does not import pyarrow, which a coordinator without data need not have.
 """
 
 import itertools
+import json
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.storage.untrusted_json import check_count, check_type
@@ -15,6 +17,25 @@ from diamond.runtime.storage.untrusted_json import check_count, check_type
 # Features and weights are read as float32, which also bounds their sums.
 MAX_VALUE = 3.5e38
 MAX_SUM = 1e100
+
+
+class Profile(NamedTuple):
+    """What a site says of its columns only so that they can be compared.
+
+    Attributes:
+        gaps: The percentage of missing values, if there are any. None is withheld.
+        scales: The winsorized mean and standard deviation, rounded, unless withheld.
+    """
+
+    gaps: dict[str, int | None]
+    scales: dict[str, list[float]]
+
+
+def list_measured(layout: Any, exposure: str | None) -> list[str]:
+    """Returns the columns that have a unit."""
+    widths = zip(layout.numbers, layout.widths, strict=True)
+    roles = "" if layout.has_classes else layout.target, exposure
+    return [*(name for name, width in widths if not width), *filter(None, roles)]
 
 
 def check_scan(value: Any) -> None:
@@ -30,7 +51,10 @@ def check_scan(value: Any) -> None:
         ValueError: a list has 0 entries, not 1
     """
     try:
-        if len(_check_list(value)) == 3:
+        if len(_check_list(value)) == 4:
+            *value, profile = value
+            _check_profile(*_check_list(profile, 2))
+        if len(value) == 3:
             *value, remarks = value
             _check_remarks(*_check_list(remarks, 2))
         layout, stats = _check_list(value, 2)
@@ -75,6 +99,42 @@ def align_scan(scan: Any, layout: Any) -> list[Any]:
     return [[layout[0], [widths[i] for i in order], layout[2], *rest], stats]
 
 
+def compare_layouts(scan: Any, layout: Any, other_site: int) -> str | None:
+    """Returns why a scan lacks another site's `layout`, to follow "site N", or None."""
+    own, other = _describe_roles(scan[0]), _describe_roles(layout)
+    for name in own | other:
+        if own.get(name) != other.get(name):
+            has, expected = (x.get(name, "absent") for x in (own, other))
+            advice = (
+                "name the common columns in `inputs` and `categories`, or give its name"
+            )
+            if name == fold_name(layout[3]):
+                advice = "set `target_type`, or give its codes"
+            return escape_text(
+                f"differs in the column `{name}`, which is {has} there and {expected} "
+                f"at site {other_site}: {advice} in the site's description of its data "
+                "(docs/site_data.md)"
+            )
+    if json.dumps(align_scan(scan, layout)[0]) != json.dumps(layout):
+        return f"spells its columns unlike site {other_site}: name each in the scheme"
+    return None
+
+
+def escape_text(text: str) -> str:
+    """Escapes a site's control characters, which could steer a terminal."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def _describe_roles(layout: Any) -> dict[str, str]:
+    numbers, widths, categories, target, has_classes, has_text = layout
+    roles = dict.fromkeys(categories, "a category")
+    for name, width in zip(numbers, widths, strict=True):
+        roles[name] = f"a list of {width:,} numbers" if width else "a number"
+    kind = "named" if has_text else "numbered"
+    roles[target] = f"a target of {kind} classes" if has_classes else "a numeric target"
+    return {fold_name(name): role for name, role in roles.items()}
+
+
 def _find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None:
     for spell in (str, fold_name):
         positions = {spell(name): index for index, name in enumerate(names)}
@@ -82,6 +142,15 @@ def _find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None
         if sorted(order) == list(range(len(names))):
             return order
     return None
+
+
+def _check_profile(gaps: Any, scales: Any) -> None:
+    for share in check_type(dict, gaps).values():
+        check_count(0 if share is None else share)
+    for scale in check_type(dict, scales).values():
+        mean, spread = _check_list(scale, 2)
+        _check_number(mean, -MAX_VALUE, MAX_VALUE)
+        _check_number(spread, 0, MAX_VALUE)
 
 
 def _check_remarks(unmatched: Any, declarations: Any) -> None:

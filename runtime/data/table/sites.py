@@ -20,11 +20,13 @@ from diamond.runtime.data.partition import partition_dataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.table.columns import read_strings
+from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.examples import choose_class_encoding
 from diamond.runtime.data.table.layout import ColumnLayout
 from diamond.runtime.data.table.open import ScannedTable, lists_to_tuples, scan_table
+from diamond.runtime.data.table.profile import make_profile
 from diamond.runtime.data.table.roles import mark_names
-from diamond.runtime.data.table.scans import align_scan
+from diamond.runtime.data.table.scans import align_scan, compare_layouts
 from diamond.runtime.data.table.stats import TableStats, merge_stats
 from diamond.runtime.failures import DataError
 
@@ -50,7 +52,11 @@ def disclose(table: ScannedTable) -> tuple[Any, ...]:
     is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
     scan = table.layout, table.stats._replace(target_counts=is_trained)
     remarks = list(table.unmatched), table.declarations
-    return (*scan, remarks) if any(remarks) else scan
+    if not table.is_large:
+        return *scan, remarks, make_profile(table)
+    key = table.config, table.layout, table.stats, table.reading, table.min_rows
+    measure = functools.partial(make_profile, table)
+    return *scan, remarks, load_or_compute(table.root, table.blocks, key, measure)
 
 
 def adopt_columns(table: ScannedTable, scans: Sequence[Any]) -> ScannedTable:
@@ -84,17 +90,9 @@ def merge_sites(
     first_layout = lists_to_tuples(present[first_site][0])
     site_stats, declarations, unmatched = [], list[Any](), table.unmatched
     for site, scan in present.items():
-        layout, stats = lists_to_tuples(align_scan(scan, first_layout))
-        fields = zip(ColumnLayout._fields, layout, first_layout, strict=True)
-        for name, actual, expected in fields:
-            if actual != expected:
-                advice = "name the common ones in `inputs` and `categories`"
-                raise DataError(
-                    f"the columns of site {site} differ from those of site "
-                    f"{first_site}: `{'inputs' if name == 'numbers' else name}` is "
-                    f"{actual}, expected {expected}; "
-                    + ("set `target_type`" if name == "has_text_target" else advice)
-                )
+        if difference := compare_layouts(scan, first_layout, first_site):
+            raise DataError(f"site {site} {difference}")
+        _, stats = lists_to_tuples(align_scan(scan, first_layout))
         site_stats.append(TableStats._make(stats))
         if bool(site_stats[-1].counts) != bool(table.stats.counts):
             raise DataError(f"site {site} sent other statistics than are needed")

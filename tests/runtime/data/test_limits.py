@@ -222,7 +222,8 @@ def test_text_cannot_read_what_a_policy_protects(root):
 def test_only_what_is_described_leaves(root):
     scheme, link = load("data.categories=[ward]"), Link()
     data = link.open(scheme, root, Policy())
-    (_, (layout, stats)), (_, summary) = map(json.loads, link.sent)
+    (_, (layout, stats, remarks, profile)), (_, summary) = map(json.loads, link.sent)
+    assert (remarks, [*map(list, profile)]) == ([[], []], [[], ["age"]])
     assert layout[:4] == [["age"], [0], ["ward"], "sick"]
     assert stats[5:7] == [[["A", "B"]], [[0.0, 1], [1.0, 1]]]
     assert summary["counts"] == [[54, 6, []]]
@@ -230,6 +231,7 @@ def test_only_what_is_described_leaves(root):
     assert describe_statistics(scheme, data)[2:] == [
         "the names of 3 columns: `age`, `ward`, `sick`",
         "the count, mean and variance of 1 column: `age`",
+        "to compare the sites, the rounded mean and spread of 1 column: `age`",
         "of `ward`, 2 values: `A`, `B`",
         "of `sick`, the classes that occur",
     ]

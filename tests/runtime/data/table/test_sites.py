@@ -173,7 +173,9 @@ def test_a_site_that_fails_ends_all(root: Path) -> None:
 def test_sites_with_other_columns(root: Path) -> None:
     columns = {"age": [1] * 9, "ward": [1] * 9, "sick": [0] * 9}
     write(root / "site2" / "a.parquet", columns)
-    with pytest.raises(DataError, match=r"the columns of site 2 differ .* site 0"):
+    with pytest.raises(
+        DataError, match=r"site 2 differs in the column `sick`.* site 0"
+    ):
         diamond.open_data(scheme_of(TERM), root)
 
 
