@@ -85,7 +85,8 @@ class Hub:
     ) -> None:
         self._authority, self._check = authority, check
         self._timeout, self._note = timeout, note
-        self._inbox: queue.SimpleQueue[Event] = queue.SimpleQueue()
+        # `SimpleQueue.get` waits for ever if a signal is handled after its timeout.
+        self._inbox: queue.Queue[Event] = queue.Queue()
         self._lock = threading.Lock()
         # A connection stays here until `receive` has returned its loss.
         self._connections: dict[int, _Connection] = {}
@@ -109,7 +110,7 @@ class Hub:
             self._pool,
             [grpc.method_handlers_generic_handler(rpc.SERVICE, handlers)],
             options=[
-                *rpc.list_options(timeout),
+                *rpc.list_options(timeout, num_sites),
                 ("grpc.so_reuseport", 0),  # or two coordinators would share a port
                 ("grpc.max_concurrent_streams", 1),
                 ("grpc.max_allowed_incoming_connections", max_sockets),
@@ -255,7 +256,8 @@ class Hub:
             number = next(self._numbers)
             check = functools.partial(self._check_message, number, site)
             deliver = functools.partial(self._deliver, number, site)
-            stream = self._latest[site] = Stream(self._timeout, check, deliver)
+            stream = Stream(self._timeout, check, deliver, self._authority.num_sites)
+            self._latest[site] = stream
             self._connections[number] = _Connection(site, certificate, stream)
             return self._connections[number]
 

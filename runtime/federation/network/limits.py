@@ -5,7 +5,7 @@ import time
 
 # Beyond these a peer is slowed down, through the flow control of its stream.
 MAX_UNREAD_MESSAGES = 64
-MAX_UNREAD_BYTES = 64 * 2**20  # The message that crosses this limit is still read.
+MAX_UNREAD_BYTES = 64 * 2**20  # Peers share it. A message that crosses it is read.
 MESSAGES_PER_SECOND = 1000  # Heartbeats count as well.
 # Beyond this a site is told to try again. All sites may enrol at once, though.
 ENROLMENTS_PER_SECOND = 2

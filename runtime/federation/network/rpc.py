@@ -24,17 +24,20 @@ WINDOW_BYTES = 8 * 2**20  # in flight each way, which fills 670 Mbit/s at 100 ms
 Options = list[tuple[str, int | str]]
 
 
-def list_options(timeout: float) -> Options:
+def list_options(timeout: float, num_peers: int = 1) -> Options:
     """Returns the settings of an end that gives up after `timeout` silent seconds."""
     # `Stream` judges silence. gRPC's own timers, which take a ping stuck behind a large
     # message for a dead link, only clean up after it.
     late_ms = min(round(1000 * (2 * timeout + 60)), 2**31 - 1)
+    # gRPC buffers up to a window for each peer, so all of them share two.
+    window = max(2 * WINDOW_BYTES // max(num_peers, 2), 2 * MAX_FRAME_BYTES)
     return [
         ("grpc.max_receive_message_length", MAX_FRAME_BYTES),
         ("grpc.compression_enabled_algorithms_bitset", 1),  # none, so no bombs
         ("grpc.http2.bdp_probe", 0),
-        ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
-        ("grpc.keepalive_timeout_ms", late_ms),  # also sets `TCP_USER_TIMEOUT`
+        ("grpc.http2.lookahead_bytes", window),
+        # Also the coordinator's `TCP_USER_TIMEOUT`. A site's socket has none.
+        ("grpc.keepalive_timeout_ms", late_ms),
         ("grpc.http2.ping_timeout_ms", late_ms),
         ("grpc.http2.settings_timeout", late_ms),
         ("grpc.enable_channelz", 0),

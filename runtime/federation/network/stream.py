@@ -52,6 +52,7 @@ class Stream:
         check: Sees a message before its arrays exist. What it raises ends the stream.
         deliver: Gets each message and, last, the exception that ended the stream. It
             must not block. The owner calls `mark_read` for each message that it takes.
+        num_peers: How many streams share the owner's memory for unread messages.
 
     Attributes:
         ending: Why the stream has ended, or None while it is open.
@@ -62,7 +63,9 @@ class Stream:
         timeout: float,
         check: Callable[[dict[str, Any], Layouts], None],
         deliver: Callable[[Message | Exception], None],
+        num_peers: int = 1,
     ) -> None:
+        self._max_unread_bytes = limits.MAX_UNREAD_BYTES // num_peers
         self._timeout, self._check, self._deliver = timeout, check, deliver
         self.ending: Exception | None = None
         self._changed = threading.Condition()  # guards all that follows
@@ -100,8 +103,9 @@ class Stream:
     def mark_read(self) -> None:
         """Makes room for another message."""
         with self._changed:
+            if not self._may_read():  # or it would only wake the writer for nothing
+                self._changed.notify_all()
             self._unread_sizes.popleft()
-            self._changed.notify_all()
 
     def begin_close(self) -> None:
         """Ends the stream once the peer has read what is queued, or stops reading."""
@@ -198,7 +202,7 @@ class Stream:
         sizes = self._unread_sizes
         is_full = (
             len(sizes) >= limits.MAX_UNREAD_MESSAGES
-            or sum(sizes) >= limits.MAX_UNREAD_BYTES
+            or sum(sizes) >= self._max_unread_bytes
         )
         return not is_full or self._is_closing or self.ending is not None
 

@@ -3,8 +3,10 @@
 import contextlib
 import gc
 import select
+import signal
 import socket
 import threading
+import time
 
 import ml_dtypes
 import numpy as np
@@ -162,10 +164,10 @@ def test_a_second_connection_replaces_the_first(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("limit", "value"), [("MAX_UNREAD_MESSAGES", 3), ("MAX_UNREAD_BYTES", 2500)]
+    ("limit", "value"), [("MAX_UNREAD_MESSAGES", 3), ("MAX_UNREAD_BYTES", 3 * 2500)]
 )
 def test_unread_messages_hold_the_sender_back(tmp_path, monkeypatch, limit, value):
-    monkeypatch.setattr(limits, limit, value)
+    monkeypatch.setattr(limits, limit, value)  # Three sites share the bytes.
     seen = []
     with (
         serving(tmp_path, check=lambda *message: seen.append(message)) as run,
@@ -308,3 +310,19 @@ def test_a_restarted_hub_knows_its_sites(tmp_path):
             pass
     with serving(tmp_path, identity.address) as run, run.connected(identity):
         pass
+
+
+def test_a_wait_ends_although_a_signal_is_handled_after_its_deadline(tmp_path):
+    former = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.2))
+    interrupt = threading.Timer(
+        0.05, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1]
+    )
+    with serving(tmp_path) as run, run.connected(run.enroll(0)) as (link, _):
+        rescue = threading.Timer(TIMEOUT / 2, link.send, [HELLO])
+        rescue.start()
+        interrupt.start()
+        event = run.hub.receive(0.2)
+        rescue.cancel()
+        interrupt.join()
+    signal.signal(signal.SIGUSR1, former)
+    assert event is None
