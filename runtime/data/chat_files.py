@@ -109,7 +109,7 @@ def _parse_chat(place: str, record: Any) -> Chat:
     prompt: list[Any] = []
     if isinstance(record, dict):
         record = {key: value for key, value in record.items() if value is not None}
-    # `rest` loses each field that is read.
+    rest: Any  # It loses each field that is read.
     match record:
         case {**rest} if keys := [key for key in LISTS if key in rest]:
             turns = _parse_json(rest.pop(keys[0]), "the list of messages")
@@ -120,7 +120,8 @@ def _parse_chat(place: str, record: Any) -> Chat:
             "output": say,
             **rest,
         }:
-            prompt, history = [], rest.pop("history", [])
+            prompt = []
+            history: Any = rest.pop("history", [])
             if (given := rest.pop("input", "")) != "":
                 if not (isinstance(ask, str) and isinstance(given, str)):
                     raise ValueError("`input`, or the question before it, is not text")
@@ -153,7 +154,7 @@ def _parse_chat(place: str, record: Any) -> Chat:
     ]
     if not answers:
         raise ValueError("it has no answer to learn: add a message of the `assistant`")
-    return Chat(place, parsed, tools, answers, tuple(filter(rest.get, rest)))
+    return Chat(place, parsed, tools, answers, tuple(str(x) for x in rest if rest[x]))
 
 
 def _parse_turn(turn: Any, name: str) -> dict[str, Any]:
