@@ -1,6 +1,7 @@
 """Measures `diamondc serve` and `join` over thin and unreliable links; needs root.
 
     python -m benchmarks.federation thin
+    python -m benchmarks.federation away
     python -m benchmarks.federation faults --minutes 60 --seed 0
 
 The exit code is 1 if a figure misses its bound, and 2 if nothing could be measured.
@@ -12,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.federation import faults, thin
+from benchmarks.federation import away, faults, thin
 from benchmarks.federation.study import StudyError
 from benchmarks.network import NetworkError
 
@@ -25,6 +26,10 @@ def main(words: list[str]) -> int:
             if options.what == "thin":
                 is_good = thin.measure(
                     disks, options.pairs, options.periods, options.set
+                )
+            elif options.what == "away":
+                is_good = away.measure(
+                    disks, options.pace, options.heartbeat, options.set
                 )
             else:
                 seconds = options.minutes * 60
@@ -55,6 +60,9 @@ def _parse(words: list[str]) -> argparse.Namespace:
     add = commands.add_parser("thin", parents=[common]).add_argument
     add("--pairs", type=int, default=3, help="turns with and without the limit")
     add("--periods", type=int, default=2, help="measured in a turn, of 12 steps each")
+    add = commands.add_parser("away", parents=[common]).add_argument
+    add("--pace", type=float, default=1.2, help="seconds that a step sleeps")
+    add("--heartbeat", type=int, default=30, help="as for `diamondc serve`")
     add = commands.add_parser("faults", parents=[common]).add_argument
     add("--minutes", type=float, default=60)
     add("--every", type=float, default=300, help="mean seconds between faults")

@@ -161,6 +161,16 @@ class Island:
             state, batch, rank, find_due_exchanges(self._plan, step)
         )
 
+    def begin_idle_step(self, state: State, batch: Batch, rank: int) -> PendingStep:
+        """Like `begin_step` with zero gradients, unless computing them communicates."""
+        state = self._init_starting_exchanges(state, int(state.step))
+        batch = dict(self.program.shard(batch))
+        jax.block_until_ready(state.params)
+        if self._gradient_communicates:
+            return PendingStep(state, batch, rank, gradients=None)
+        gradients = self._halves.skip_gradient_half(state.arrays, batch)
+        return PendingStep(state, batch, rank, gradients)
+
     def postpone_step(self, pending: PendingStep, step: int) -> PendingStep:
         """Moves a late member's pending step to the `step` its group has reached."""
         state = pending.state

@@ -86,6 +86,7 @@ class StepHalves:
             )
         self._gradient_fns: dict[DueExchanges, GradientFn] = {}
         self._update_fns: dict[DueExchanges, SplitJaxpr] = {}
+        self._idle_fn: GradientFn | None = None
 
     def run_gradient_half(
         self,
@@ -104,6 +105,13 @@ class StepHalves:
             self._gradient_fns[due] = self._build_gradient_fn(due, arrays, batch)
         outputs = self._gradient_fns[due]((arrays, batch), rank, communicate)
         return GradientResult(*outputs)
+
+    def skip_gradient_half(self, arrays: StateArrays, batch: Batch) -> GradientResult:
+        """Returns zero gradients, and computes only what the model's variables need."""
+        if self._idle_fn is None:
+            zero = partial(jax.tree.map, jnp.zeros_like)
+            self._idle_fn = self._build_gradient_fn(frozenset(), arrays, batch, zero)
+        return GradientResult(*self._idle_fn((arrays, batch), 0, None))
 
     def start_update_half(
         self, arrays: StateArrays, gradients: Params, due: DueExchanges, rank: int
@@ -154,7 +162,11 @@ class StepHalves:
         )
 
     def _build_gradient_fn(
-        self, due: DueExchanges, arrays: StateArrays, batch: Batch
+        self,
+        due: DueExchanges,
+        arrays: StateArrays,
+        batch: Batch,
+        mask: Callable[[Tree], Tree] = lambda outputs: outputs,
     ) -> GradientFn:
         context, specs = self.context, self.context.specs
         exchanges = context.select_due(due)
@@ -169,6 +181,7 @@ class StepHalves:
                     indices = shard * size + jnp.arange(size, dtype=jnp.uint32)
                     batch = {**batch, EXAMPLE_INDICES: indices}
                 metrics, gradients, variables = compute(arrays, batch)
+                metrics, gradients = mask((metrics, gradients))
                 return metrics, context.frozen.drop_gradients(gradients), variables
 
             def run(args: Tree, rank: int, communicate: CommunicateFn | None) -> Tree:
@@ -183,7 +196,7 @@ class StepHalves:
             losses, gradients, variables = compute_gradients(
                 local_arrays, batch, context.model, exchanges
             )
-            gradients = context.frozen.drop_gradients(gradients)
+            losses, gradients = mask((losses, context.frozen.drop_gradients(gradients)))
             return (
                 add_dims(losses, len(specs.metrics)),
                 add_dims(gradients, self._num_leading_dims),

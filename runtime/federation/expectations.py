@@ -56,7 +56,8 @@ def _is_sketch(value: Any) -> bool:
 
 
 EXPECT_READY = Expected(
-    READY, {"saved": _is_saved, "digest": accept_any, "start": _is_sketch}
+    READY,
+    {"saved": _is_saved, "held": _is_saved, "digest": accept_any, "start": _is_sketch},
 )
 _EXPECT_FAIL = Expected(protocol.FAIL, {"cause": list(protocol.FAILURES).__contains__})
 

@@ -166,7 +166,7 @@ class GuardedLink:
             given.step == step and (study.is_round_end(step) or given.restores),
             f"a round that begins between two exchanges, at step {step:,}",
         )
-        if given.receives_state:
+        if given.receives_state or given.catches_up:
             duties = given.sends_state, given.evaluates, given.saves, given.ends_run
             require(
                 not any(duties) and not given.restores,

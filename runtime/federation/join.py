@@ -3,7 +3,7 @@
 The site dials the coordinator, and again whenever the connection breaks. Its compiled
 steps outlive the connection. Every message passes, from the member outwards:
 
-    ProgressLink -> GuardedLink (instructions) -> PiecewiseLink -> MeteredLink (bytes)
+    ProgressLink -> GuardedLink -> CatchUpLink -> PiecewiseLink -> MeteredLink
 """
 
 import contextlib
@@ -22,6 +22,7 @@ from diamond.runtime.data.imported import Listing, check_pinned
 from diamond.runtime.data.limits import DataLimits
 from diamond.runtime.failures import SetupError, explain_out_of_memory
 from diamond.runtime.federation import farewell, model_transfer, protocol
+from diamond.runtime.federation.catch_up import CatchUpLink
 from diamond.runtime.federation.disclosure import (
     describe_model,
     describe_study,
@@ -181,15 +182,22 @@ class _Site:
         with format_2.activate(offer.header.get("format", 2) == 2):
             study = self._study = self._study or self._prepare(link)
         site, policies = self._identity.site, list(self.meter.policies.values())
-        guard = GuardedLink(PiecewiseLink(link), study, site, policies)
+        laps = CatchUpLink(PiecewiseLink(link), self._duties.idle, study.num_steps)
+        guard = GuardedLink(laps, study, site, policies)
         self._duties.get_history = lambda: guard.history
         watched = ProgressLink(guard, study, self._log, self._progress)
+        member = RoundMember(self._duties, study.island, watched, study.session)
         try:
             with explain_out_of_memory(lambda: study.session.plan):
-                RoundMember(self._duties, study.island, watched, study.session).run()
+                member.run()
             finish = link.receive()
         except FinishedError as finished:
             [finish] = finished.args
+        except ConnectionError:
+            if state := member.get_current_state():
+                self._duties.idle.hold(state, guard.history)
+            raise
+        del member  # frees its state
         self._progress.stop()
         result = farewell.obtain_model(link, finish, study, self._models)
         # `predict` and `export` choose the best checkpoint by these.

@@ -21,6 +21,7 @@ PIECE = "piece"  # the kind of their messages, in both directions
 # A piece costs about 150 bytes of headers, and the first one is not overlapped.
 MIN_PIECE_BYTES, MAX_PIECES = 4096, 16
 
+SHARED_KINDS = ("all-reduce", "all-gather")  # Every site gets the same result.
 _HAS_ROW_PER_TARGET = ("all-to-all", "reduce-scatter")
 _HAS_ROW_PER_SOURCE = ("all-to-all", "all-gather")
 
@@ -45,6 +46,8 @@ class Pieces:
     Attributes:
         sent: The layouts of each piece that a site sends. There is at least one.
         received: The layouts of each piece that it gets in return.
+        shared: The layouts of the results of `SHARED_KINDS`, as matrices.
+        kinds: The kind of each collective.
 
     Example:
         >>> pieces = Pieces([("all-to-all", False, ())], [("uint8", (4, 2000))], 4)
@@ -56,16 +59,16 @@ class Pieces:
         self, ops: Sequence[Sequence[Any]], layouts: Layouts, group_size: int
     ) -> None:
         self._ops, self._layouts, self._size = ops, layouts, group_size
-        self._kinds = [op[0] for op in ops]
+        self.kinds = [op[0] for op in ops]
         others = group_size - 1
         rows_up = [
             {"all-to-all": others, "reduce-scatter": group_size}.get(kind, 1)
-            for kind in self._kinds
+            for kind in self.kinds
         ]
-        rows_down = [others if k in _HAS_ROW_PER_SOURCE else 1 for k in self._kinds]
+        rows_down = [others if k in _HAS_ROW_PER_SOURCE else 1 for k in self.kinds]
         self._widths = [
             math.prod(shape[kind in _HAS_ROW_PER_TARGET :])
-            for kind, (_, shape) in zip(self._kinds, layouts, strict=True)
+            for kind, (_, shape) in zip(self.kinds, layouts, strict=True)
         ]
         column_bytes = [
             DTYPES[dtype].itemsize * max(up, down, 1)
@@ -73,11 +76,18 @@ class Pieces:
         ]
         self._spans = _cut(self._widths, column_bytes)
         self.sent, self.received = map(self._list_layouts, (rows_up, rows_down))
+        self.shared: Layouts = [
+            (dtype, (group_size if kind in _HAS_ROW_PER_SOURCE else 1, width))
+            for kind, (dtype, _), width in zip(
+                self.kinds, layouts, self._widths, strict=True
+            )
+            if kind in SHARED_KINDS and group_size > 1
+        ]
 
     def split(self, operands: Sequence[Array], position: int) -> list[list[Array]]:
         """Returns the arrays of each piece that a site sends."""
         matrices = [self._to_matrix(op, x) for op, x in enumerate(operands)]
-        for op, kind in enumerate(self._kinds):
+        for op, kind in enumerate(self.kinds):
             if kind == "all-to-all":
                 matrices[op] = np.delete(matrices[op], position, axis=0)
         return [[matrices[op][:, cut] for op, cut in spans] for spans in self._spans]
@@ -110,15 +120,15 @@ class Pieces:
     ) -> list[Array]:
         """Returns a site's results, given the replies to all its pieces."""
         results = []
-        for kind, x, width in zip(self._kinds, operands, self._widths, strict=True):
+        for kind, x, width in zip(self.kinds, operands, self._widths, strict=True):
             rows = self._size if kind in _HAS_ROW_PER_SOURCE else 1
             results.append(np.empty((rows, width), x.dtype))
         others = np.arange(self._size) != position
         for spans, arrays in zip(self._spans, replies, strict=True):
             for (op, cut), array in zip(spans, arrays, strict=True):
-                is_stacked = self._kinds[op] in _HAS_ROW_PER_SOURCE
+                is_stacked = self.kinds[op] in _HAS_ROW_PER_SOURCE
                 results[op][others if is_stacked else slice(None), cut] = array
-        for op, (kind, x) in enumerate(zip(self._kinds, operands, strict=True)):
+        for op, (kind, x) in enumerate(zip(self.kinds, operands, strict=True)):
             if kind in _HAS_ROW_PER_SOURCE:
                 own = x[position] if kind == "all-to-all" else x
                 results[op][position] = own.reshape(-1)
@@ -129,8 +139,22 @@ class Pieces:
             results[op] = results[op].reshape(shapes.get(kind, x.shape))
         return results
 
+    def join_shared(
+        self, uploads: Sequence[Sequence[Array]], replies: Sequence[Sequence[Array]]
+    ) -> list[Array]:
+        """Returns the `shared` results, from all the pieces of position 0."""
+        ops = [op for op, kind in enumerate(self.kinds) if kind in SHARED_KINDS]
+        results = [np.empty(shape, DTYPES[dtype]) for dtype, shape in self.shared]
+        by_op = dict(zip(ops, results, strict=True))
+        for piece in zip(self._spans, uploads, replies, strict=True):
+            for (op, cut), own, reply in zip(*piece, strict=True):
+                if op in by_op:
+                    is_stacked = self.kinds[op] in _HAS_ROW_PER_SOURCE
+                    by_op[op][:, cut] = np.vstack([own, reply]) if is_stacked else reply
+        return results
+
     def _to_matrix(self, op: int, operand: Array) -> Array:
-        rows = self._size if self._kinds[op] in _HAS_ROW_PER_TARGET else 1
+        rows = self._size if self.kinds[op] in _HAS_ROW_PER_TARGET else 1
         return operand.reshape(rows, self._widths[op])
 
     def _list_layouts(self, rows: Sequence[int]) -> list[Layouts]:

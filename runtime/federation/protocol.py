@@ -5,7 +5,8 @@
     FETCH           FILE, with a piece of an imported model that the site lacks
     SCAN            GATHERED, with every site's statistics or classes (for own files)
     SUMMARY         GATHERED, with every site's counts and shapes
-    READY           instructions, as in `islands/rounds/protocol.py`
+    READY           instructions, as in `islands/rounds/protocol.py`, or first a LAP
+                    with the MEANS of each round that the site missed (`mean_log.py`)
     "end"           FINISH, with the result
     SEND_MODEL      MODEL or DECLINE, to a site that lacks the result's checkpoint
     HAS_MODEL       BYE, or SEND_MODEL if the coordinator lacks it
@@ -36,6 +37,7 @@ HELLO, SCHEME = "hello", "scheme"
 SCAN, SUMMARY, GATHERED = "scan", "summary", "gathered"
 FETCH, FILE = "fetch", "file"
 SUMS = "sums"
+LAP, MEANS = "lap", "means"
 HAS_MODEL, SEND_MODEL = OFFERS = "has model", "send model"
 MODEL, DECLINE = "model", "decline"
 FINISH, BYE, FAIL = "finish", "bye", "fail"

@@ -69,6 +69,7 @@ class _Upload:
     instruction: Instruction
     is_last: bool  # of the batches of its step
     received: list[Sequence[Array]] = field(default_factory=list)
+    replies: list[Sequence[Array]] | None = None  # only if its means are wanted
 
 
 class Relay:
@@ -82,6 +83,17 @@ class Relay:
     ) -> None:
         """Awaits a member's pieces for the group and attempt of `instruction`."""
         self._uploads[member] = _Upload(pieces, instruction, is_last)
+
+    def watch(self, member: int) -> None:
+        """Keeps the means of the batch that the first member of a group now owes."""
+        self._uploads[member].replies = []
+
+    def read_means(self, member: int) -> list[Array]:
+        """Returns the shared results of a complete batch, if it was watched."""
+        upload = self._uploads[member]
+        if upload.replies is None:
+            return []
+        return upload.pieces.join_shared(upload.received, upload.replies)
 
     def forget(self, member: int) -> None:
         """Drops the pieces of a member that has been answered or lost."""
@@ -114,6 +126,8 @@ class Relay:
             uploads = [self._uploads[m].received[index] for m in members]
             for m, arrays in zip(members, pieces.evaluate(index, uploads), strict=True):
                 replies.append((m, Message({"kind": PIECE}, arrays)))
+                if (watched := self._uploads[m].replies) is not None:
+                    watched.append(arrays)
 
         if len(upload.received) < len(pieces.sent):
             return replies, None

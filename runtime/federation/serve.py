@@ -259,6 +259,7 @@ def _train(
             transport.find_start,
             log_event,
             transport.find_holders,
+            transport.can_catch_up,
         )
         run_event_loop(
             coordinator,

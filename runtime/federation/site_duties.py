@@ -11,6 +11,7 @@ from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.federation import protocol
+from diamond.runtime.federation.catch_up import IdleState
 from diamond.runtime.federation.guard import require
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.study import Study
@@ -32,6 +33,7 @@ class SiteDuties:
 
     Attributes:
         get_history: Returns the history of the latest instruction. Set by the caller.
+        idle: The site's state while it is in no round.
     """
 
     get_history: Callable[[], str]
@@ -41,6 +43,7 @@ class SiteDuties:
     ) -> None:
         self._study, self._site, self._models = study, site, models
         self._program, self._progress = study.island.program, progress
+        self.idle = IdleState(study, models, self.read_shard(0), progress.note)
         self._measure = make_site_measure(self._program, study.binned)
         if study.binned:  # A policy refuses now, and not at the first evaluation.
             examples, rows = self._read_held_out()
@@ -60,8 +63,10 @@ class SiteDuties:
         return self._study.session.data.batch_at(step, rows)
 
     def restore(self, instruction: Instruction) -> State:
-        """Loads the site's own checkpoint."""
+        """Loads the site's own checkpoint, or the state that has caught up."""
         step = instruction.step
+        if instruction.catches_up:
+            return self.idle.take(step)
         require(
             step in self._models.checkpoints.all_steps(), f"the state of step {step:,}"
         )

@@ -6,7 +6,7 @@ arrives, and a site knows which instructions the scheme calls for.
 
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -29,6 +29,7 @@ from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.link_bytes import estimate_link_bytes
+from diamond.runtime.federation.pieces import Pieces
 from diamond.runtime.islands.messages import Layouts
 from diamond.runtime.islands.rounds.state_transfer import (
     find_private_names,
@@ -146,6 +147,14 @@ class Study:
     def sites_agree(self, step: int) -> bool:
         """Returns whether all sites have the same model after `step` steps."""
         return replicas_agree_after(self.session.scheme, step, self._course)
+
+    def follows_from_means(self, batches: Sequence[Pieces]) -> bool:
+        """Returns whether an exchange's shared results determine the common state."""
+        # What passes from site to site, as in gossip or a ring, is seen by few. A pass
+        # over the rows updates its model outside the compiled step.
+        is_passed_on = any("collective-permute" in pieces.kinds for pieces in batches)
+        is_shared = bool(batches and batches[-1].shared) and not is_passed_on
+        return is_shared and not self.session.regime.step_reads_all_rows
 
     def list_evaluated_steps(self) -> list[int]:
         """Returns the steps after which the sites evaluate."""

@@ -17,12 +17,13 @@ from diamond.runtime.federation.expectations import (
     Expected,
     RoundExpectations,
 )
+from diamond.runtime.federation.mean_log import MeanLog, Position
 from diamond.runtime.federation.pieces import PIECE, Pieces
 from diamond.runtime.federation.reception import Guest, Reception
 from diamond.runtime.federation.relay import Relay
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands import messages
-from diamond.runtime.islands.messages import READY, Message
+from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.rounds import protocol as rounds
 from diamond.runtime.islands.rounds.protocol import (
     Instruction,
@@ -47,6 +48,9 @@ class _Member:
     evaluates_at: int | None = None
     has_ended: bool = False
     asked_at: float = math.inf  # infinite while it owes nothing
+    position: Position | None = None  # while it catches up
+    exchange: tuple[int, list[Pieces]] = (0, [])  # the end and batches of `attempt`
+    means: list[Array] = field(default_factory=list)  # of the batches so far
 
 
 def admit(study: Study, reception: Reception, guest: Guest, ready: Message) -> bool:
@@ -82,7 +86,7 @@ class SiteTransport:
         self._record, self._note = reception.record, reception.note
         self._min_sites, self._patience = min_sites, patience
         self._expectations = RoundExpectations(study)
-        self._relay = Relay()
+        self._relay, self._means = Relay(), MeanLog(study, self._note)
         self._members: dict[int, _Member] = {}
         self._deliveries: deque[Delivery] = deque()
         self._sums: dict[int, dict[int, Sums]] = {}  # by step, then by site
@@ -108,6 +112,9 @@ class SiteTransport:
         """Returns the members that can restore `step`, and begins a new history."""
         self._history, self._save_time = secrets.token_hex(8), self.now()
         self._step, self._is_timed = step, False
+        self._means.begin(step, self._history, self._record.find_history(step))
+        for site in self._members.values():
+            site.position = None
         if step == 0:
             return ready if len(ready) >= self._reception.num_to_start else []
         entry = [step, self._record.find_history(step)]
@@ -119,11 +126,17 @@ class SiteTransport:
             )
         return holders
 
+    def can_catch_up(self, member: int) -> bool:
+        """Returns whether the means bring a ready member up to date."""
+        return self._means.reaches(self._members[member].position)
+
     def send(self, member: int, message: Message) -> None:
         """Queues a message, and accepts the answers that it calls for."""
         if (site := self._members.get(member)) is None:
             return
         owed = site.guest.owed
+        if message.kind == "results" and site.attempt.rank == site.attempt.group[0]:
+            self._record_means(member, site)
         if message.kind != "state":  # That one precedes the pieces of its round.
             self._relay.forget(member)
         if message.kind in ("train", "regroup"):
@@ -146,6 +159,11 @@ class SiteTransport:
         else:
             end = given.clock + len(given.shard_ids) if given.shard_ids else None
             instruction = self._revise(given, end)
+            if given.catches_up:
+                self._send_lap(site, reports=False)
+            elif given.rank in given.newcomers:
+                self._means.explain_transfer(given.rank)
+            site.position = None
             site.instruction, site.history = instruction, self._history
             site.evaluates_at = instruction.step if instruction.evaluates else None
             reports = self._expectations.list_reports(instruction)
@@ -154,6 +172,7 @@ class SiteTransport:
             step = None if end is None else end - 1
             batches = self._expectations.list_batches(step, instruction.group)
             site.batches = deque(batches)
+            site.exchange, site.means = (end or 0, batches), []
             reports += self._open_next_batch(member, site)
         site.guest.owed.expect(reports)
         if self._study.skips_batches:
@@ -161,12 +180,32 @@ class SiteTransport:
         header = encode_instruction(instruction, kind=message.kind).header
         return Message(header | {"history": self._history}, message.arrays)
 
+    def _record_means(self, member: int, site: _Member) -> None:
+        """Collects the results that are confirmed to the first member of a group."""
+        site.means += self._relay.read_means(member)
+        if site.batches:
+            return
+        (end, batches), group = site.exchange, site.attempt.group
+        dealt = (m.instruction for m in self._members.values() if m.guest.site in group)
+        if any(given.clock + len(given.shard_ids) == end for given in dealt):
+            self._means.add(end, batches, group, site.means)
+        else:  # The run goes on from a late site's state, to which no means lead.
+            self._means.forget(end)
+
+    def _send_lap(self, site: _Member, *, reports: bool) -> None:
+        assert site.position is not None
+        for message in self._means.make_lap(site.position, reports=reports):
+            self._reception.send(site.guest, message)
+
     def _open_next_batch(self, member: int, site: _Member) -> list[Expected]:
         """Returns the pieces that a site owes next, or else its "done"."""
         if not site.batches:
             return [self._expectations.expect_done(site.attempt)]
         pieces = site.batches.popleft()
         self._relay.expect(member, pieces, site.attempt, is_last=not site.batches)
+        is_first = site.attempt.rank == site.attempt.group[0]
+        if is_first and self._means.accepts(site.exchange[1]):
+            self._relay.watch(member)
         return [Expected(PIECE, {}, layouts) for layouts in pieces.sent]
 
     def _revise(self, given: Instruction, end: int | None) -> Instruction:
@@ -178,7 +217,7 @@ class SiteTransport:
             self._step, self._is_timed = given.step, is_due and not has_interval
             if is_due:
                 self._save_time = self.now()
-        is_timed = self._is_timed and not given.receives_state
+        is_timed = self._is_timed and not (given.receives_state or given.catches_up)
         return replace(
             given,
             saves=(given.saves or is_timed) and given.step > 0,
@@ -215,10 +254,7 @@ class SiteTransport:
     def _translate(self, member: int, guest: Guest, message: Message) -> None:
         if message.kind == READY:
             if admit(self._study, self._reception, guest, message):
-                if member not in self._members:
-                    self._note(f"site {guest.site} is ready")
-                self._members[member] = _Member(guest)
-                self._deliveries.append((member, Message({"kind": READY})))
+                self._welcome(member, guest, message)
             return
         site, header = self._members[member], message.header
         if not guest.owed:
@@ -258,6 +294,25 @@ class SiteTransport:
                 losses = [header["loss"]] * len(site.instruction.shard_ids)
                 message = Message({**header, "losses": losses}, message.arrays)
         self._deliveries.append((member, message))
+
+    def _welcome(self, member: int, guest: Guest, ready: Message) -> None:
+        """Offers a ready site for the next round, unless it first has to catch up."""
+        is_new = member not in self._members
+        position = None if is_new else self._members[member].position
+        site = self._members[member] = _Member(guest)
+        if self.is_training:
+            states = ready.header["held"] + ready.header["saved"]
+            site.position = position or self._means.locate(states)
+        if site.position and self.can_catch_up(member):
+            if self._means.needs_lap(guest.site, site.position):
+                guest.owed.expect([EXPECT_READY])
+                site.asked_at = self.now()
+                self._send_lap(site, reports=True)
+                return
+            self._send_lap(site, reports=False)
+        if is_new or position:
+            self._note(f"site {guest.site} is ready")
+        self._deliveries.append((member, Message({"kind": READY})))
 
     def _record_checkpoint(self, site: _Member) -> bool:
         """Returns whether the launcher has to hear of a site's checkpoint."""

@@ -37,6 +37,7 @@ class RoundCoordinator:
         find_start: Returns `(step, clock)` of the latest checkpoint, or `(0, 0)`.
         log_event: Receives every decision, in the on-disk format of `journal`.
         find_holders: Selects the ready members that have a step's checkpoint.
+        can_catch_up: Whether a new member gets up to date without another's state.
     """
 
     def __init__(
@@ -47,11 +48,12 @@ class RoundCoordinator:
         find_start: Callable[[], tuple[int, int]],
         log_event: LogEventFn,
         find_holders: Callable[[list[int], int], list[int]] = lambda ready, _: ready,
+        can_catch_up: Callable[[int], bool] = lambda member: False,
     ) -> None:
-        self._config, self._log_event = config, log_event
+        self._config, self._log_event, self._is_stopping = config, log_event, False
         self._decisions = Decisions(controller, config.num_ranks)
         self._has_exchange, self._find_start = has_exchange, find_start
-        self._find_holders, self._is_stopping = find_holders, False
+        self._find_holders, self._can_catch_up = find_holders, can_catch_up
         self._stragglers = StragglerPolicy(config.quorum, config.grace_seconds)
         self._blocked: set[int] = set()  # members that are waiting for a reply
         self._round = Instruction()  # fields common to this round's instructions
@@ -96,9 +98,8 @@ class RoundCoordinator:
             return self._reply((m, state) for m in self._pop_receivers(member))
         if message.kind == MEASURED:
             stops = self._decisions.must_return(message, self.step)
-            return (
-                self._reset() if stops and self._group and not self._finishers else []
-            )
+            is_training = self._group and not self._finishers
+            return self._reset() if stops and is_training else []
         self._blocked.add(member)
         if message.kind == READY:
             self._spares.add(member)
@@ -236,10 +237,8 @@ class RoundCoordinator:
     ) -> Replies:
         """Instructs the members for the next round, or ends the run.
 
-        Args:
-            up_to_date: Members that hold the current state, in rank order.
-            mean: Mean of their replicas, or empty if they did not send them.
-            now: Current time in seconds.
+        The members `up_to_date`, in rank order, hold the current state. `mean` is that
+        of their replicas, or empty if they did not send them.
         """
         previous = self._round
         roster, ledger, decisions = self._roster, self._ledger, self._decisions
@@ -254,6 +253,7 @@ class RoundCoordinator:
         self._spares.difference_update(roster)
         receivers = [*(m for m in self._group if m in self._late), *newcomers]
         members = roster.sort_by_rank([*up_to_date, *receivers])
+        receivers = [m for m in receivers if not self._can_catch_up(m)]
         max_length = 0 if self._is_stopping else ledger.count_steps_left(len(members))
         # The final checkpoint needs the mean. If it is missing, an empty round follows.
         # Sites send it after the last step, and save their own replicas at a stop.
@@ -313,11 +313,11 @@ class RoundCoordinator:
                 shard_ids=shard_ids[roster[member]],
                 restores=base.restores and member not in receivers,
                 receives_state=member in receivers,
+                catches_up=member in newcomers and member not in receivers,
                 sends_state=member == leader and bool(receivers),
             )
-            replies[member] = encode_instruction(
-                instruction, mean if has_duties else ()
-            )
+            arrays = mean if has_duties else ()
+            replies[member] = encode_instruction(instruction, arrays)
         # Late members that have already contributed must do so again for this group.
         contributors = (self._late & self._blocked).difference(self._state_sources)
         return self._reply(replies.items()) + self._regroup(sorted(contributors))

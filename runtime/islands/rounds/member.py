@@ -72,6 +72,11 @@ class RoundMember:
         self._session, self._backend = session, MeshEngine(island.program, session.data)
         self._duties, self._island, self._link = duties, island, link
         self._axis = island.program.plan.axes[0]
+        self._is_current = False
+
+    def get_current_state(self) -> State | None:
+        """Returns the state, if all the exchanges before its step have reached it."""
+        return self._state if self._is_current else None
 
     def run(self) -> None:
         """Trains until instructed to end the run, rejoining after every rollback.
@@ -90,9 +95,11 @@ class RoundMember:
             except RollbackError:
                 pass
             except NonFiniteError as error:
+                self._is_current = False
                 self._link.send(report_non_finite(error, program.scheme.train))
                 while self._link.receive().kind != "rollback":
                     pass
+            self._is_current = False
             del self._state  # free device memory before reinitializing
 
     def _follow_instructions(self) -> None:
@@ -101,7 +108,7 @@ class RoundMember:
         while True:
             instruction = self._instruction = protocol.decode_instruction(message)
             mean = message.arrays
-            if instruction.restores and instruction.step > 0:
+            if instruction.catches_up or (instruction.restores and instruction.step):
                 del self._state  # free device memory before loading
                 self._state = self._duties.restore(instruction)
             if instruction.receives_state:
@@ -109,6 +116,7 @@ class RoundMember:
                 if message.kind != "state":
                     continue  # the sender was lost, and this is a new instruction
                 self._state = self._duties.import_state(self._state, message.arrays)
+            self._is_current = True
             if instruction.sends_state:
                 shared = self._duties.export_state(self._state)
                 self._link.send(Message({"kind": protocol.SHARE_STATE}, shared))
@@ -169,6 +177,7 @@ class RoundMember:
 
     def _step(self, state: State, batch: Batch) -> tuple[State, Metrics]:
         pending = self._island.begin_step(state, batch, self._instruction.rank)
+        self._state = pending.state  # `state` may have been donated
         metrics = self._finish_step(pending)
         return self._state, metrics
 
@@ -183,6 +192,7 @@ class RoundMember:
                 )
                 return metrics
             except GroupChangedError:
+                self._is_current &= self._instruction.clock == int(pending.state.step)
                 pending = self._island.postpone_step(pending, self._instruction.clock)
 
     def _communicate(

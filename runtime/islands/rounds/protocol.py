@@ -104,6 +104,8 @@ class Instruction:
             that their mean can be saved or evaluated.
         best_step: A checkpoint that the save must not rotate out.
         left_out: Batches skipped after rollbacks, to be saved with the state.
+        catches_up: Whether to restore the state that a site has derived from the means
+            that it missed.
     """
 
     attempt: int = 0
@@ -122,6 +124,7 @@ class Instruction:
     sends_replica: bool = False
     best_step: int | None = None
     left_out: tuple[int, ...] = ()
+    catches_up: bool = False
 
 
 def encode_instruction(

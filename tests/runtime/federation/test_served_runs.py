@@ -15,6 +15,7 @@ from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation import join, reception
+from diamond.runtime.federation.mean_log import MeanLog
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.protocol import QuotaError
@@ -202,6 +203,7 @@ def test_a_site_rejoins_with_the_common_state_and_no_optimizer(
     study = consortium(clauses, sites=3, train="checkpoint = 4", steps=24)
     study.sites[2].at[8] = kill
     study.sites[0].at[12] = lambda: study.coordinator.wait_for("site 2 is ready", 2)
+    monkeypatch.setattr(MeanLog, "accepts", lambda *_: False)
     states = []
     tamper(monkeypatch, lambda m: (m.kind == "give" and states.append(m)) or m)
     study.train(STRICT if clauses == DILOCO else None)

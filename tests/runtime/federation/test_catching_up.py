@@ -1,0 +1,155 @@
+"""A returning site derives the others' state from the means, or else gets it."""
+
+import threading
+from collections import defaultdict
+
+import numpy as np
+import pytest
+
+from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.checkpoints import leaves
+from diamond.runtime.federation import join
+from diamond.runtime.islands.rounds.member import RoundMember
+from tests.helpers.studies import PATIENCE, Consortium, kill, write_scheme
+
+pytestmark = pytest.mark.slow
+
+MLP = "mlp { width = 256; layers = 1 }"
+NOISY = "mlp { width = 64; layers = 2; dropout = 0.1; norm = batchnorm }"
+NESTEROV = "consistency = local(every = 2, outer = nesterov)"
+DILOCO = f"{NESTEROV}; compression = int8"
+DELAYED = "consistency = local(every = 4, fragments = 2, delay = 2, progress = keep"
+THIN = f"{DELAYED}); compression = sign(block = 128)"
+SPARSE = "compression = tile_topk(density = 0.05, feedback = false)"
+# In the names of a checkpoint: the residuals, and the parameters at the last sending.
+OWN = ("/worker", "/server", "/lost")
+STREAMING_OWN = (*OWN, "optimizer/", "params/", "/sent/")
+
+
+class Absence:
+    """A study whose last site leaves at step 6, and returns at step `back`.
+
+    Attributes:
+        states: By step and site, the state with which it begins a round.
+        sent: The kinds of the messages that the sites have sent.
+    """
+
+    def __init__(self, folder, monkeypatch, clauses, *, back=10, cut=False, **settings):
+        defaults = {"sites": 3, "model": MLP, "train": "checkpoint = 4"}
+        text = write_scheme(clauses, steps=back + 6, **defaults | settings)
+        self.study = study = Consortium(folder, text, monkeypatch)
+        self.states, self.sent, self.site = defaultdict(dict), [], study.num_sites - 1
+        may_return = threading.Event()
+        has_left = []
+
+        def spy(cls, name, before):
+            method = getattr(cls, name)
+
+            def call(*arguments):
+                before(*arguments)
+                return method(*arguments)
+
+            monkeypatch.setattr(cls, name, call)
+
+        def keep_state(member, given):
+            arrays = leaves.to_arrays(member.get_current_state())
+            self.states[given.step][given.rank] = {
+                name: np.array(array) for name, array in arrays.items()
+            }
+            if (given.rank, given.step) == (0, back):
+                may_return.set()
+                study.coordinator.wait_for(f"site {self.site} is ready", 2)
+
+        def leave(member, *_):
+            given = member._instruction
+            if (given.rank, given.step) == (self.site, 6) and not has_left:
+                has_left.append(True)
+                member._ahead.work()  # as it does while it waits for the mean
+                raise ConnectionError("cut") if cut else kill()
+
+        spy(RoundMember, "_train_round", keep_state)
+        spy(RoundMember, "_communicate", leave)
+        spy(RoundMember, "run", lambda _: has_left and may_return.wait(PATIENCE))
+        spy(join.MeteredLink, "send", lambda _, message: self.sent.append(message.kind))
+
+    def assert_common_state(self, own):
+        """Compares all arrays but those with a part of `own` in their names."""
+        steps = [
+            s for s, by_site in self.states.items() if s > 6 and self.site in by_site
+        ]
+        assert len(steps) >= 2
+        for step in steps:
+            ours, theirs = self.states[step][self.site], self.states[step][0]
+            names = [name for name in ours if not any(part in name for part in own)]
+            assert len(names) > 4
+            assert [n for n in names if ours[n].tobytes() != theirs[n].tobytes()] == []
+        self.study.assert_all_have_the_model_of(self.study.run_dir)
+
+    def assert_caught_up(self, start, own):
+        self.assert_common_state(own)
+        assert self.study.coordinator.count(f"catches up from step {start} by") == 1
+        assert self.study.sites[-1].count("caught up at step") == 1
+        assert "give" not in self.sent
+
+
+LOCAL_OWN = (*OWN, "optimizer/")
+CASES = {
+    "thin": (THIN, {"sites": 4}, STREAMING_OWN),
+    "unsent": (f"{DELAYED}, unsent = keep); {SPARSE}", {}, STREAMING_OWN),
+    "synchronous": ("compression = topk(density = 0.02)", {"sites": 4}, OWN),
+    "random": (f"{NESTEROV}; compression = randomk(density = 0.1)", {}, LOCAL_OWN),
+    "variables": (DILOCO, {"model": NOISY}, LOCAL_OWN),
+    "low rank": ("compression = powersgd(rank = 1)", {"model": NOISY}, OWN),
+    "weights": (
+        f"{DILOCO}; centralization = allreduce(weights = examples)",
+        {},
+        LOCAL_OWN,
+    ),
+    "zero": (DILOCO, {"chips": "parallelism { zero over chip }"}, LOCAL_OWN),
+}
+
+
+@pytest.mark.parametrize(("clauses", "settings", "own"), CASES.values(), ids=CASES)
+def test_a_restarted_site_has_the_common_state_in_every_bit(
+    tmp_path, monkeypatch, clauses, settings, own
+):
+    absence = Absence(tmp_path, monkeypatch, clauses, **settings)
+    absence.study.train()
+    absence.assert_caught_up(4, own)
+
+
+def test_a_site_that_was_cut_off_goes_on_from_its_memory(tmp_path, monkeypatch):
+    absence = Absence(tmp_path, monkeypatch, THIN, cut=True)
+    absence.study.train()
+    absence.assert_caught_up(7, STREAMING_OWN)
+
+
+def test_a_site_keeps_its_optimizer_and_its_policy(tmp_path, monkeypatch):
+    absence = Absence(tmp_path, monkeypatch, DILOCO)
+    absence.study.train(Policy(every=2, compression=(Int8(),)))
+    absence.assert_caught_up(4, LOCAL_OWN)
+    before, after = absence.states[4][2], absence.states[12][2]
+    moments = [name for name in before if "/mu/" in name or "/nu/" in name]
+    assert moments
+    for name in moments:
+        np.testing.assert_array_equal(before[name], after[name])
+
+
+@pytest.mark.parametrize(
+    ("clauses", "back", "reason"),
+    [
+        (DILOCO, 30, "are no smaller"),
+        (
+            f"{NESTEROV}; centralization = allreduce(algorithm = ring)",
+            10,
+            "do not determine it",
+        ),
+    ],
+    ids=["long", "ring"],
+)
+def test_otherwise_it_gets_the_state(tmp_path, monkeypatch, clauses, back, reason):
+    absence = Absence(tmp_path, monkeypatch, clauses, back=back)
+    absence.study.train()
+    absence.assert_common_state(LOCAL_OWN)
+    assert absence.study.coordinator.count(reason) == absence.sent.count("give") == 1
+    assert absence.study.sites[2].count("getting the state of another site") == 1

@@ -1,0 +1,121 @@
+"""The store of means is bounded, laps come to an end, and a site checks them."""
+
+from collections import deque
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from diamond.runtime.federation.catch_up import CatchUpLink, IdleState
+from diamond.runtime.federation.expectations import RoundExpectations
+from diamond.runtime.federation.guard import GuardedLink
+from diamond.runtime.federation.mean_log import MeanLog
+from diamond.runtime.federation.pieces import Pieces
+from diamond.runtime.federation.protocol import PolicyError
+from diamond.runtime.islands.messages import READY, Message
+from diamond.runtime.islands.rounds.protocol import encode_instruction
+from tests.runtime.federation.test_guards import FIRST, SECOND, make_study, zeros
+
+
+class Rounds:
+    """Rounds of one step, with means of 10 bytes and a state of 100."""
+
+    def __init__(self):
+        study = SimpleNamespace(
+            num_steps=1000,
+            list_common_layouts=lambda step: [("uint8", (100,))],
+            follows_from_means=bool,
+            find_round_end=lambda start: start + 1,
+        )
+        self.step, self.notes = 0, []
+        self.log = MeanLog(study, self.notes.append)
+        self.log.begin(0, "a", None)
+
+    def train(self, num_steps):
+        pieces = Pieces([("all-reduce", False, ())], [("uint8", (10,))], 2)
+        for _ in range(num_steps):
+            self.step += 1
+            self.log.add(self.step, [pieces], (0, 1), zeros(pieces.shared))
+        return self.log
+
+
+def test_only_means_smaller_than_the_state_are_kept():
+    log = Rounds().train(50)
+    assert log.locate([[40, "a"]]) is None
+    _, *means = log.make_lap(log.locate([[41, "a"]]), reports=True)
+    assert [mean.header["step"] for mean in means] == list(range(42, 51))
+
+
+def test_a_state_from_before_a_rollback_counts_only_if_the_run_went_back_to_it():
+    rounds = Rounds()
+    rounds.train(4).begin(4, "b", "a")
+    log = rounds.train(4)
+    assert log.locate([[6, "a"], ["x", None], [9, "b"]]) is None
+    assert log.locate([[4, "a"], [6, "a"]]).step == 4
+    assert log.locate([[4, "a"], [6, "b"]]).step == 6
+
+
+@pytest.mark.parametrize(
+    ("steps_during_laps", "others_wait"), [([3, 1], False), ([5, 5], True), ([8], True)]
+)
+def test_laps_end_once_a_site_is_near_or_gains_no_more(steps_during_laps, others_wait):
+    rounds = Rounds()
+    log = rounds.train(6)
+    position = log.locate([])
+    for num_steps in steps_during_laps:
+        assert log.needs_lap(2, position)
+        log.make_lap(position, reports=True)
+        rounds.train(num_steps)
+    assert not log.needs_lap(2, position)
+    assert ("does not gain" in rounds.notes[-1]) == others_wait
+    assert log.reaches(position)
+    assert not rounds.train(9).reaches(position)
+
+
+LAP = {"kind": "lap", "from": [0, ""], "to": 4, "history": "a", "reports": True}
+MEANS = {"kind": "means", "step": 4, "group": [0, 1]}
+RETURNING = replace(SECOND, catches_up=True)
+
+
+def follow(lap=LAP, means=MEANS, given=RETURNING, first=None, num_arrays=None):
+    """Leads a site through a lap to a round, and returns what it has sent."""
+    study, heard = make_study(), []
+    [pieces] = RoundExpectations(study).list_batches(3, (0, 1))
+    arrays = zeros(pieces.shared)[:num_arrays]
+    queue = deque([Message(lap), Message(means, arrays), encode_instruction(given)])
+    batch = study.session.data.batch_at(0, slice(0, 12))
+    idle = IdleState(study, SimpleNamespace(list_histories=list), batch, print)
+    link = SimpleNamespace(send=heard.append, receive=queue.popleft)
+    guard = GuardedLink(CatchUpLink(link, idle, study.num_steps), study, 1, [])
+    guard.send(Message({"kind": READY}))
+    if first:
+        queue.appendleft(encode_instruction(first))
+        guard.receive()
+    guard.receive()
+    idle.take(given.step)
+    return heard
+
+
+@pytest.mark.slow
+def test_a_site_sends_only_the_step_that_it_has_reached():
+    assert follow() == [Message({"kind": READY, "held": x}) for x in ([], [[4, "a"]])]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "request_"),
+    [
+        ({"lap": LAP | {"to": "4"}}, "malformed"),
+        ({"lap": LAP | {"from": [4, "a"]}}, "this site lacks"),
+        ({"means": MEANS | {"step": 3}}, "another step"),
+        ({"means": MEANS | {"group": 7}}, "impossible group"),
+        ({"means": MEANS | {"group": [0]}}, "no means determine"),
+        ({"num_arrays": 0}, "other shapes"),
+        ({"first": FIRST}, "out of turn"),
+        ({"given": replace(RETURNING, sends_state=True)}, "that it has supplied"),
+        ({"given": replace(FIRST, restores=False, catches_up=True)}, "jump"),
+    ],
+)
+def test_a_site_refuses_what_the_scheme_does_not_call_for(change, request_):
+    with pytest.raises(PolicyError, match=request_):
+        follow(**change)
