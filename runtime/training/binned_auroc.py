@@ -52,7 +52,7 @@ class BinnedAuroc(NamedTuple):
             )
         return np.asarray(labels)
 
-    def count(self, logits: Array, targets: Array) -> Array:
+    def tally(self, logits: Array, targets: Array) -> Array:
         """Returns the counts that leave the site."""
         labels, (dtype, shape) = self.mark_targets(targets), self.layout
         scores = logits.reshape(labels.shape).astype(np.float64)
@@ -70,7 +70,7 @@ class BinnedAuroc(NamedTuple):
 
 def report_auroc(by_site: Sequence[Array]) -> dict[str, float]:
     """Returns the mean area of the curves that have both labels, with its bound."""
-    curves = np.sum(by_site, axis=0, dtype=np.float64) if by_site else ()
+    curves = np.array(by_site, np.float64).sum(axis=0) if by_site else ()
     areas = [bound_auroc(counts) for counts in curves if counts.sum(-1).all()]
     if not areas:
         return {}

@@ -143,7 +143,7 @@ def make_site_measure(program: Program, binned: BinnedAuroc | None) -> MeasureFn
                 totals[name] += float(values.sum(dtype=np.float64))
         if binned is None:
             return Sums(dict(totals), len(rows))
-        counts = binned.count(np.concatenate(logits or [[]]), examples["y"][rows])
+        counts = binned.tally(np.concatenate(logits or [[]]), examples["y"][rows])
         return Sums(dict(totals), len(rows), [counts])
 
     return sum_metrics

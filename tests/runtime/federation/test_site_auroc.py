@@ -19,7 +19,7 @@ def test_the_exact_area_is_within_the_bound(outputs, scale, min_rows):
     logits = scale * (rng.normal(size=is_target.shape) + is_target)
     loss = CrossEntropy() if outputs > 1 else BinaryCrossEntropy()
     binned = BinnedAuroc(loss, outputs, min_rows)
-    by_site = [binned.count(logits[k::3], y[k::3]) for k in range(3)]
+    by_site = [binned.tally(logits[k::3], y[k::3]) for k in range(3)]
     assert all(counts[counts > 0].min() >= min_rows for counts in by_site)
     found = report_auroc(by_site)
     if outputs > 1:
@@ -31,7 +31,7 @@ def test_the_exact_area_is_within_the_bound(outputs, scale, min_rows):
 
 def test_a_site_of_one_class_has_no_area_but_counts():
     binned = BinnedAuroc(BinaryCrossEntropy(), 1, 1)
-    by_site = [binned.count(np.full(3, y - 0.5), np.full(3, y)) for y in (0, 1)]
+    by_site = [binned.tally(np.full(3, y - 0.5), np.full(3, y)) for y in (0, 1)]
     assert report_auroc(by_site[:1]) == {}
     assert report_auroc(by_site) == {"auroc": 1, "auroc_error_bound": 0}
 
