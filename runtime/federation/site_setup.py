@@ -61,15 +61,9 @@ class SiteSetup:
         scheme = self.scheme
         has_scan = has_scans(scheme)
 
-        def check(study: Study) -> None:
-            if passes := study.session.passes:
-                passes.hold_to(make_limits(scheme, self.root, self._list_policies()))
-            total = study.estimate_sent_bytes()
-            check_run(study.session.scheme, self.policies.values(), total)
-
         def show(preview: Preview) -> None:
             if preview is not None:
-                check(preview[1])
+                self._check(preview[1])
             ask_consent(preview)
 
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:
@@ -93,9 +87,21 @@ class SiteSetup:
             except ValueError:
                 require(False, "the use of malformed counts")
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
-        check(study)
+        self._check(study)
         preflight(study.session, self.note, self._num_sites)
         return study
+
+    def open_alone(self) -> tuple[Dataset, Study]:
+        """Like `open_study`, as if all sites had this site's data. Sends nothing."""
+        data = self._open_data(gather_locally, self.note)
+        self._check(study := self._plan_alone(data))
+        return data, study
+
+    def _check(self, study: Study) -> None:
+        if passes := study.session.passes:
+            passes.hold_to(make_limits(self.scheme, self.root, self._list_policies()))
+        total = study.estimate_sent_bytes()
+        check_run(study.session.scheme, self.policies.values(), total)
 
     def _list_policies(self) -> list[Policy]:
         # The scheme must not lower the default of `rows`.
