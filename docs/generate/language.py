@@ -15,7 +15,7 @@ from diamond.dsl.syntax.printer import (
     format_term,
 )
 from diamond.dsl.vocabulary.arguments import Field, Unlisted, list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCKS, BlockForm
+from diamond.dsl.vocabulary.block_forms import BLOCKS, SITE_BLOCK, BlockForm
 from diamond.dsl.vocabulary.check_value import describe_expected
 from diamond.dsl.vocabulary.optax.signatures import (
     OPTIMIZERS,
@@ -46,6 +46,8 @@ PLACES = {
     "transform": ("Transforms", "A list, as `terms` of a regression."),
     "summary": ("Summaries", "A list, as `also` of a regression."),
     "order": ("Orders", "A list, as `levels` of `table`."),
+    "column": ("Columns of a site", "A list, as `columns` of [`site`](site_data.md)."),
+    "code": ("Codes of a site", "A list, as `codes` of `column`."),
     "loss": ("Losses", "`loss` of `train`."),
     "metric": ("Metrics", "A list, as `metrics` of `train`."),
     "keep": ("Checkpoints to keep", "`keep` of `train`."),
@@ -113,7 +115,7 @@ def table(head: Cells, rows: Iterable[Cells]) -> str:
 
 
 def _blocks() -> str:
-    return "\n\n".join(["## Blocks", *(_block(form) for form in BLOCKS)])
+    return "\n\n".join(["## Blocks", *map(_block, (*BLOCKS, SITE_BLOCK))])
 
 
 def _block(form: BlockForm) -> str:

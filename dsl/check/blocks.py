@@ -21,7 +21,12 @@ from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.arguments import find_field, list_fields
-from diamond.dsl.vocabulary.block_forms import BLOCK_NAMES, BlockForm, find_block_form
+from diamond.dsl.vocabulary.block_forms import (
+    BLOCK_NAMES,
+    SITE_BLOCK,
+    BlockForm,
+    find_block_form,
+)
 from diamond.dsl.vocabulary.constraints import find_name_violation, to_identifier
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.scheme import (
@@ -66,15 +71,18 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
         return scheme
     form = find_block_form(word)
     if form is None:
+        advice = did_you_mean(word, BLOCK_NAMES) or suggest_owner(word)
+        if word == SITE_BLOCK.word:
+            advice = "move it to a file of its own, and pass that with --site-data"
         ctx.report(
             "D020",
             f"unknown block `{shorten(word)}`",
             block.word.span,
             expected=join_words(BLOCK_NAMES),
-            help=did_you_mean(word, BLOCK_NAMES) or suggest_owner(word),
+            help=advice,
         )
         return scheme
-    if not _check_header(block, form, ctx):
+    if not check_header(block, form, ctx):
         ctx.invalid_paths.add((form.word,))
         return scheme
     header = " over ".join(f"`{name}`" for name in block.path)
@@ -82,7 +90,7 @@ def read_block(block: tree.Block, scheme: Scheme, ctx: Context) -> Scheme:
         return scheme
     # Errors about the entire block point at the last word of its header.
     ctx.spans[block.path] = (block.over or block.label or block.word).span
-    _report_misplaced_statements(block, form, ctx)
+    report_misplaced_statements(block, form, ctx)
     return replace(scheme, **_read_body(block, form, scheme, ctx))
 
 
@@ -123,7 +131,7 @@ def _read_body(
     return {form.word: form.term(**values)}
 
 
-def _check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
+def check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
     """Validates the words before `{`. Reports an error and returns False if invalid."""
     has_label, has_axis = block.label is not None, block.over is not None
     if has_label == (form.header == "term") and has_axis == (form.header == "axis"):
@@ -138,7 +146,7 @@ def _check_header(block: tree.Block, form: BlockForm, ctx: Context) -> bool:
     return False
 
 
-def _report_misplaced_statements(
+def report_misplaced_statements(
     block: tree.Block, form: BlockForm, ctx: Context
 ) -> None:
     """Reports each statement whose type is not allowed in this block."""

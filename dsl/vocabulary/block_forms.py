@@ -10,6 +10,7 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.hardware import Hardware
 from diamond.dsl.vocabulary.policy import Policy
 from diamond.dsl.vocabulary.scheme import Replicas
+from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.training import Distill, Train
 
 
@@ -115,6 +116,14 @@ BLOCKS = (
     ),
 )
 BLOCK_NAMES = tuple(form.word for form in BLOCKS)
+SITE_BLOCK = BlockForm(
+    "site",
+    header="nothing",
+    body="settings",
+    doc="a site's description of its table, alone in a file for `--site-data`",
+    example='site { files = "ours.csv"; columns = [column(name = age, own = Alter)] }',
+    term=SiteData,
+)
 
 
 def find_block_form(word: str) -> BlockForm | None:

@@ -44,6 +44,7 @@ def check(
     with freeze_imports():
         from diamond.dsl.check.imported import check_imported_files
         from diamond.dsl.check.pretrained_files import check_pretrained_files
+        from diamond.dsl.check.site_data import is_site_data, read_site_data
         from diamond.dsl.diagnostics.render import to_json
         from diamond.dsl.load import load_source
         from diamond.dsl.syntax.source_file import read_source
@@ -54,6 +55,9 @@ def check(
     for file in files:
         try:
             file_source = read_source(file)
+            if is_site_data(file_source):
+                read_site_data(file_source)
+                continue
             scheme, warnings, source_map = load_source(file_source, overrides)
         except SchemeError as error:
             results.append((error.diagnostics, error.source))
@@ -63,7 +67,7 @@ def check(
                 missing = find_missing(scheme, Path(file).parent)
                 warnings += tuple(map(source_map.locate, missing))
             results.append((warnings + violations, file_source))
-    exit_code = max(get_exit_code(diagnostics) for diagnostics, _ in results)
+    exit_code = max((get_exit_code(found) for found, _ in results), default=0)
     # JSON is the command's result and goes to stdout. Text diagnostics go to stderr.
     if output_format == "json":
         print_json(

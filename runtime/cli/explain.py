@@ -15,7 +15,8 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.cli.scheme import load_scheme
+from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
+from diamond.runtime.cli.site_data import site_data
 
 if TYPE_CHECKING:
     from diamond.compiler.cost.machine import Machine
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
         "diamondc explain my.diamond --certify",
         "diamondc explain my.diamond --devices 512 --set mesh.host=512",
         "diamondc explain my.diamond --format json",
+        "diamondc explain study.diamond --site 1 --site-data site.diamond",
         "diamondc explain D021",
     )
 )
@@ -45,7 +47,15 @@ if TYPE_CHECKING:
     metavar="N",
     help="Compile and certify on N virtual devices, without running anything.",
 )
+@click.option(
+    "--site",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Check this site's data as `join` would, and show what would leave it.",
+)
 @options.overrides
+@options.policy
+@site_data
 @plugins
 @options.output_format
 def explain(
@@ -54,6 +64,8 @@ def explain(
     num_devices: int | None,
     overrides: tuple[str, ...],
     output_format: str,
+    site: int | None,
+    policy_file: str | None,
 ) -> None:
     """Explain what a scheme does.
 
@@ -66,9 +78,14 @@ def explain(
     Given a diagnostic code such as D021, shows its meaning and how to fix it.
     """
     if re.fullmatch(r"D\d{3}", file):
-        if certify or num_devices or overrides:
+        if certify or num_devices or overrides or policy_file or site is not None:
             raise click.UsageError(f"`explain {file}` takes no option except --format")
         _explain_code(file, output_format)
+        return
+    if site is not None:
+        if certify or num_devices or output_format == "json":
+            raise click.UsageError("--site takes no --certify, --devices or --format")
+        _explain_site(file, overrides, site, policy_file)
         return
     scheme, source_map = load_scheme(file, overrides)
 
@@ -78,11 +95,14 @@ def explain(
         from diamond.runtime import targets
         from diamond.runtime.data.dataset import pass_warnings
         from diamond.runtime.data.open_scheme import open_present_sites
+        from diamond.runtime.data.site_data import is_active as has_site_data
         from diamond.runtime.failures import wrap_value_errors
         from diamond.runtime.federation.link_bytes import describe_link
         from diamond.runtime.planning.calibration import find_machine
         from diamond.runtime.training.session import open_session
 
+    if policy_file or has_site_data():
+        raise click.UsageError("--policy and --site-data are one site's: add --site N")
     certify = certify or num_devices is not None
     device = scheme.accelerator if certify and num_devices is None else None
     warn = pass_warnings(print_note)
@@ -119,6 +139,18 @@ def explain(
         click.echo(targets.describe_fit(device, num_bytes, "compiled, not run"))
     if session.student:
         click.echo(f"\n{session.student.explain()}")
+
+
+def _explain_site(
+    file: str, overrides: tuple[str, ...], site: int, policy_file: str | None
+) -> None:
+    policy = load_policy(policy_file)
+    scheme, source_map = load_scheme(file, overrides, policy=policy)
+    with freeze_imports():
+        from diamond.runtime.federation.rehearsal import rehearse_site
+    policies = key_by_ledger(policy, policy_file)
+    with source_map.locate_errors():
+        click.echo(rehearse_site(scheme, site, policies, print_note))
 
 
 def _build_json_report(

@@ -11,6 +11,7 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
+from diamond.runtime.cli.site_data import site_data
 
 
 @click.command(
@@ -37,6 +38,7 @@ from diamond.runtime.cli.plugin import plugins
     metavar="COLUMN",
     help="A column of the table to copy to the output, as text. May be repeated.",
 )
+@site_data
 @plugins
 def predict(run: Path, inputs: Path, to: Path, ids: tuple[str, ...]) -> None:
     """Run a trained model on new examples.

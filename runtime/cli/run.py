@@ -18,6 +18,7 @@ from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
+from diamond.runtime.cli.site_data import site_data
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.visibility import is_listed
@@ -49,6 +50,7 @@ RESIZE_NEEDS_MESH = (
 @options.devices
 @options.overrides
 @options.policy
+@site_data
 @plugins
 @options.output_format
 @process_options

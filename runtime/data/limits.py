@@ -10,7 +10,7 @@ import fnmatch
 import hashlib
 import math
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -157,13 +157,20 @@ class DataLimits:
                         "or list the file in the policy"
                     )
 
-    def check_columns(self, path: Path, used: Iterable[str], names: list[str]) -> None:
-        """Refuses those of a file's column `names` that are `used`, but not listed."""
+    def check_columns(
+        self, path: Path, used: Iterable[str], names: list[str], own: Mapping[str, str]
+    ) -> None:
+        """Refuses those of a file's column `names` that are `used`, but not listed.
+
+        A site's policy lists its `own` names, so that no description can widen it.
+        """
         for policy in self.policies:
             if policy.columns is None:
                 continue
-            allowed = select_columns(policy.columns, names)
-            if refused := [name for name in dict.fromkeys(used) if name not in allowed]:
+            spell = ({} if policy is self.scheme.policy else own).get
+            allowed = select_columns(policy.columns, [spell(x, x) for x in names])
+            wanted = dict.fromkeys(spell(name, name) for name in used)
+            if refused := [name for name in wanted if name not in allowed]:
                 raise DataError(
                     f"{path}: the scheme uses {join_words(refused, 'and')}, but the "
                     "policy's `columns` are "
@@ -192,7 +199,7 @@ class DataLimits:
             # An archive's names are exact, so the policy's cannot differ in case.
             used = [config.inputs, config.targets]
             names = [name for policy in self.policies for name in policy.columns or ()]
-            self.check_columns(paths[0], used, [*used, *names])
+            self.check_columns(paths[0], used, [*used, *names], {})
 
     def add_examples(
         self, tally: RowTally, train: Integers, held_out: Integers, num_train: int

@@ -23,7 +23,7 @@ from diamond.dsl.vocabulary.data import Arrays, Images, Table
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.data import format_1
+from diamond.runtime.data import format_1, site_data
 from diamond.runtime.data.array_dataset import cast_array
 from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.data.dataset import merge_dicts
@@ -104,7 +104,10 @@ def read_new_examples(
     elements = source if isinstance(source, list | tuple) else [source]
     paths = [Path(x) for x in elements if isinstance(x, str | Path)]
     is_table = isinstance(data, Table) and len(paths) == len(elements) == 1
-    if ids and not (is_table and paths[0].suffix not in (".npy", ".npz")):
+    is_table = is_table and paths[0].suffix not in (".npy", ".npz")
+    if site_data.is_active() and not is_table:
+        raise DataError("--site-data describes only tables: omit it")
+    if ids and not is_table:
         raise DataError(f"only a table has columns such as `{ids[0]}`")
     if not paths or len(paths) < len(elements):
         form = run.read_preprocessing(is_required=False)
@@ -127,8 +130,8 @@ def read_new_examples(
         with explain_missing_library("images", "Pillow"):
             return _read_images(run, data, paths)
     if isinstance(data, Table):
-        with explain_missing_library("table", "pyarrow"):
-            return _read_table(run, data, path, ids)
+        with explain_missing_library("table", "pyarrow"), site_data.name_own_columns():
+            return _read_table(run, site_data.apply_description(data), path, ids)
     raise DataError(f"{path} is neither a .npy nor a .npz file")
 
 
@@ -292,6 +295,11 @@ def _read_table(
             "a single table: retrain with distinct names"
         )
     readings = [Reading(**state.get("reading", {})) for state in states]
+    if readings[0].is_described and not site_data.is_active():
+        notices.append(
+            "this run read its table with --site-data: without it, the new rows must "
+            "have the study's codes and units"
+        )
     saved = Reading(
         [dialect for reading in readings for dialect in reading.dialects],
         merge_dicts(reading.kinds for reading in readings),

@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transfor
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import count_sites, find_inter_site_axis
-from diamond.runtime.data import Dataset, format_1, format_2
+from diamond.runtime.data import Dataset, format_1, format_2, site_data
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.open_scheme import open_scheme_data
@@ -84,6 +84,11 @@ def load_data(
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
     with fail_together(peers):
         _check_enforceable(scheme, data, peers, policies)
+        if site_data.is_active() and peers.num_processes > 1:
+            raise SetupError(
+                "--site-data is not built yet for several processes, which compare "
+                "their files' names and digests: use `serve` and `join`"
+            )
     is_opened_here = data is None
     # This may fail on a single host, e.g. on a missing file.
     with fail_together(peers), wrap_value_errors():

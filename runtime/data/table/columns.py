@@ -23,6 +23,7 @@ from diamond.runtime.data.table.cells import is_text
 from diamond.runtime.data.table.foreign import ForeignReader
 from diamond.runtime.data.table.formats import SPARK_VECTOR_FIELDS, read_libsvm_width
 from diamond.runtime.data.table.source import RowBlock, TableFile, count_rows
+from diamond.runtime.data.table.translation import list_missing
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
@@ -123,8 +124,15 @@ def choose_labels(
     files = {id(file): file for file in list_files(blocks)}
     for key, file in files.items():
         if isinstance(file.reader, ForeignReader):
-            own = file.find_stored(numbers).values()
-            reader = file.reader.use_numbers(own, config.missing_values)
+            own = set(file.find_stored(numbers).values())
+            missing = dict.fromkeys(file.reader.schema.names, config.missing_values)
+            for name, stored in file.find_stored(file.described).items():
+                term = file.described[name]
+                missing[stored] = list_missing(term)
+                # A site may list the labels, or the numbers behind them.
+                if types := {type(x) for code in term.codes for x in code.own}:
+                    own = own - {stored} if str in types else own | {stored}
+            reader = file.reader.use_numbers(own, missing)
             files[key] = file._replace(reader=reader)
     return [block._replace(file=files[id(block.file)]) for block in blocks]
 

@@ -51,8 +51,8 @@ def list_row_doubts(
 def _ends_in_sum(blocks: Sequence[RowBlock], name: str) -> bool:
     """Returns whether a column's last value stands out, and is the sum of the rest."""
     file = blocks[-1].file
-    unconverted = blocks[-1].retype({})
-    column = unconverted.read_column(name)[-NUM_LAST_ROWS:]
+    last = blocks[-1] if name in file.described else blocks[-1].retype({})
+    column = last.read_column(name)[-NUM_LAST_ROWS:]
     if is_text(column.type):
         column = file.types[name].convert(column)
     sizes = np.abs(np.nan_to_num(read_numbers(column)))

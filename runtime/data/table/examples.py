@@ -29,6 +29,7 @@ from diamond.runtime.data.dataset import (
     concat_batches,
 )
 from diamond.runtime.data.paths import make_digest_key
+from diamond.runtime.data.site_data import get_digests
 from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.digests import hash_file_ends
 from diamond.runtime.data.table.inputs import InputEncoder
@@ -175,15 +176,16 @@ class ExampleReader:
             for path, num_blocks in blocks_per_file.items()
         }
         is_format_1 = blocks[0].file.is_format_1
+        saved = {key: x for key, x in reading._asdict().items() if x is not False}
         self.fingerprint = Fingerprint(
-            hash_file_ends(blocks, root),
+            hash_file_ends(blocks, root) | get_digests(encoder.config),
             files={make_digest_key(p, root): x for p, x in self._checksums.items()},
             # Saved with the run for inference, so these keys must not change.
             preprocessing={
                 "layout": layout,
                 "survey": stats._replace(target_counts=()),
                 "classes": self.class_encoding.values,
-                **(format_1.MARKER if is_format_1 else {"reading": reading._asdict()}),
+                **(format_1.MARKER if is_format_1 else {"reading": saved}),
             },
         )
 

@@ -55,14 +55,15 @@ class ForeignReader(InMemoryReader):
         self.numbers = numbers
 
     def use_numbers(
-        self, columns: Collection[str], missing_values: tuple[str, ...]
+        self, columns: Collection[str], missing_values: Mapping[str, tuple[str, ...]]
     ) -> InMemoryReader:
         """Reads `columns` as numbers. `missing_values` may list codes or labels."""
-        table, kind = self._table, ColumnType("names", "", missing_values)
+        table = self._table
         for index, numbers in self.numbers.items():
             name, names = table.field(index).name, table[index].chunk(0)
             column = numbers if name in columns else names
-            if missing_values:
+            if missing_values[name]:
+                kind = ColumnType("names", "", missing_values[name])
                 codes = kind.strip(kind.drop_missing_numbers(numbers))
                 is_missing = pc.or_(codes.is_null(), kind.strip(names).is_null())
                 column = column.filter(

@@ -214,7 +214,8 @@ def read_new_rows(
         if is_format_1 and word in known:  # it took the words of Spark and R for names
             column = column.fill_null(word)
         texts = pa.chunked_array([column.unique().drop_null()])
-        names = ColumnType("names", "", missing_values).convert(texts).to_pylist()
+        missing = block.file.list_missing(name, missing_values)
+        names = ColumnType("names", "", missing).convert(texts).to_pylist()
         for index, text in enumerate(texts.to_pylist()):
             spellings = [names[index]]
             is_as_trained = kinds.get(name) == "names" or (

@@ -40,7 +40,9 @@ def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> Scanned
     used, names = table.layout.names, list(list_columns(table.blocks))
     path = table.blocks[0].file.path
     tested = [condition.column for condition in config.where]
-    limits.check_columns(path, [*used, *tested, *list_roles(config).values()], names)
+    own = {name: x.own_name for name, x in table.blocks[0].file.described.items()}
+    roles = list_roles(config).values()
+    limits.check_columns(path, [*used, *tested, *roles], names, own)
     if all(policy.columns is None for policy in limits.policies):
         _check_header(table, used)
     if limits.min_rows > 1 or limits.min_train_rows:
@@ -56,6 +58,7 @@ def _check_header(table: ScannedTable, used: Sequence[str]) -> None:
     """Refuses to send column names that may be the values of a row."""
     config = table.config
     named = {config.target, *config.inputs, *config.categories}
+    named.update(table.blocks[0].file.described)
     for block in table.blocks:
         line = block.file.dialect.header if block.file.dialect else 0
         if (config.header or line > 1) and not named.issuperset(used):

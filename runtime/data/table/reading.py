@@ -5,7 +5,6 @@ and keys are names. The values of all files then decide the form, such as the de
 mark. The resulting `Reading` is saved with the run, and `predict` starts from it.
 """
 
-import collections
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +19,7 @@ from diamond.dsl.vocabulary.cohort import Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.runtime.data.dataset import LogFn, fold_name
+from diamond.runtime.data.site_data import get_columns
 from diamond.runtime.data.table import format_1
 from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text
 from diamond.runtime.data.table.columns import (
@@ -40,6 +40,7 @@ from diamond.runtime.data.table.forms import (
     list_decided,
 )
 from diamond.runtime.data.table.layout import is_unnamed, list_roles, may_have_classes
+from diamond.runtime.data.table.names import unify_names
 from diamond.runtime.data.table.source import (
     RowBlock,
     open_blocks,
@@ -58,11 +59,13 @@ class Reading(NamedTuple):
             for each way in which they are written.
         kinds: `ColumnType.kind` of each column in use.
         forms: The form of each column whose values depend on it.
+        is_described: Whether a site described the table. Saved only if so.
     """
 
     dialects: Sequence[Sequence[Any]] = ()
     kinds: Mapping[str, str] = {}
     forms: Mapping[str, str] = {}
+    is_described: bool = False
 
 
 def open_table(
@@ -78,7 +81,8 @@ def open_table(
         roles["key"] = config.key
     tested = [condition.column for condition in config.where]
     named = (*tested, *roles.values(), *config.inputs, *config.categories)
-    hints = _make_hints(config, [name for name in named if "*" not in name])
+    spelled = [name for name in named if "*" not in name]
+    hints = _make_hints(config, spelled)
     hints = hints._replace(is_format_1=format_1.applies_to(config))
     blocks = open_blocks(root, config.files, log, hints)
     if not blocks:
@@ -90,9 +94,11 @@ def open_table(
             raise DataError(f"{min(overlap)} is in both `files` and `held_out`")
         blocks += held_out
     if hints.is_format_1:
+        if get_columns(config):
+            raise DataError("this run is too old for --site-data: start another")
         require_columns(blocks, select_columns(named, list_columns(blocks)))
         return blocks, Reading()
-    blocks = _unify_names(blocks, hints.names)
+    blocks = unify_names(blocks, spelled, get_columns(config))
     columns = list_columns(blocks)
     if config.key is None:  # else other parties may have these columns
         for name in tested:
@@ -117,6 +123,8 @@ def open_table(
         if role in roles:
             uses |= dict.fromkeys(select_columns([roles[role]], columns), role)
     require_columns(blocks, uses)
+    for name in sorted(blocks[0].file.described.keys() - uses):
+        log(f"warning: the description has `{name}`, which the scheme does not use")
     blocks = choose_labels(blocks, uses, config, may_have_classes(loss))
 
     def decide() -> Reading:
@@ -164,21 +172,24 @@ def open_new_rows(
         The blocks with `numbers` converted, and the same blocks with text as written.
     """
     names = [config.text] if config.text else names
-    hints = _make_hints(config, [*numbers, *names])._replace(is_binding=False)
+    used = [*numbers, *names]
+    folded = set(map(fold_name, used))
+    described = [x for x in get_columns(config) if fold_name(x.name) in folded]
+    hints = _make_hints(config, used)._replace(is_binding=False)
     encodings = [each[0] for each in saved.dialects if not each[0].startswith("utf")]
     hints = hints._replace(encoding=hints.encoding or next(iter(encodings), None))
-    blocks = _unify_names(open_blocks(root, pattern, hints=hints), hints.names)
+    blocks = unify_names(open_blocks(root, pattern, hints=hints), used, described)
     if not blocks:
         raise DataError(f"{root / pattern} has no rows")
     columns = list_columns(blocks)
-    for name in hints.names:
+    for name in used:
         if name not in columns:
             suggestion = did_you_mean(name, columns)
             raise DataError(
                 f"{blocks[0].file.path} has no column `{name}`, which the model was "
                 "trained on" + (f": {suggestion}" if suggestion else "")
             )
-    require_columns(blocks, hints.names)
+    require_columns(blocks, used)
     kinds = {config.text: "text"} if config.text else dict.fromkeys(numbers, "numbers")
     blocks = choose_labels(blocks, kinds, config, has_classes=False)
     evidence = {
@@ -209,32 +220,25 @@ def _make_hints(config: Table, names: Iterable[str]) -> Hints:
             'or "tab"'
         )
     dialect = config.encoding, separator, config.header, config.quotes
-    return Hints(*dialect, tuple(names), text=config.text, sheet=config.sheet)
-
-
-def _unify_names(blocks: list[RowBlock], names: Sequence[str]) -> list[RowBlock]:
-    """Spells each column as `names` or the first file does, whatever its case."""
-    spellings = {fold_name(name): name for name in names}
-    files = {}
-    for file in list_files(blocks):
-        own = file.reader.schema.names
-        counts = collections.Counter(map(fold_name, own))
-        aliases = {}
-        for name in own:
-            if counts[folded := fold_name(name)] == 1:  # `x` beside `X` are two
-                aliases[spellings.setdefault(folded, name)] = name
-            else:
-                aliases[name] = name
-        files[id(file)] = file._replace(aliases=aliases)
-    return [block._replace(file=files[id(block.file)]) for block in blocks]
+    own = {fold_name(column.name): column.own_name for column in get_columns(config)}
+    in_file = tuple(own.get(fold_name(name), name) for name in names)
+    text = config.text and own.get(fold_name(config.text), config.text)
+    return Hints(*dialect, in_file, text=text, sheet=config.sheet)
 
 
 def _apply(blocks: list[RowBlock], reading: Reading, config: Table) -> list[RowBlock]:
+    first = blocks[0].file
+    for name, term in first.described.items():
+        if term.changes_unit and reading.kinds.get(name, "numbers") != "numbers":
+            raise DataError(
+                f"{first.path}: the description gives `{name}` a unit, but the scheme "
+                "does not read it as numbers: give it `codes` instead"
+            )
     types = {
         name: ColumnType(
             kind,
             reading.forms.get(name, FORMS.get(kind, ("",))[0]),
-            config.missing_values,
+            first.list_missing(name, config.missing_values),
         )
         for name, kind in reading.kinds.items()
     }
@@ -286,7 +290,7 @@ def _decide(
         setting, likely = getattr(config, SETTINGS[kind]), decided & {*FORMS[kind]}
         if form := choose_form(name, kind, use, found, likely, setting):
             forms[name] = form
-    return Reading(_list_dialects(blocks), kinds, forms)
+    return Reading(_list_dialects(blocks), kinds, forms, bool(get_columns(config)))
 
 
 def _has_labels(block: RowBlock, name: str) -> bool:

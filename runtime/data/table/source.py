@@ -19,13 +19,14 @@ import numpy as np
 import pyarrow as pa
 
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary.site_data import SiteColumn
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.paths import (
     find_files,
     stat_file,
 )
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.table import foreign
+from diamond.runtime.data.table import foreign, translation
 from diamond.runtime.data.table.cells import ColumnType, is_text
 from diamond.runtime.data.table.convert import MAX_UNCACHED_BYTES, open_text
 from diamond.runtime.data.table.dialect import COMPRESSIONS, Dialect, Hints, find_line
@@ -78,6 +79,7 @@ class TableFile(NamedTuple):
         is_format_1: Whether it is read for a run of format 1.
         is_exact: Whether it is read for learning by sums: in float64, and in pieces.
         sheet_rows: The number of each row in its sheet, if the file is a workbook.
+        described: The columns whose name, codes or unit a site has described.
     """
 
     path: Path
@@ -92,6 +94,7 @@ class TableFile(NamedTuple):
     is_format_1: bool = False
     is_exact: bool = False
     sheet_rows: Sequence[int] = ()
+    described: Mapping[str, SiteColumn] = {}
 
     @property
     def dtype(self) -> type[np.floating[Any]]:
@@ -108,6 +111,12 @@ class TableFile(NamedTuple):
         """The names of the columns, with those of partition directories."""
         return [*(self.aliases or self.reader.schema.names), *self.constants]
 
+    def list_missing(self, name: str, default: tuple[str, ...]) -> tuple[str, ...]:
+        """Returns what means missing in a column, once its codes are replaced."""
+        if (term := self.described.get(name)) is None:
+            return default
+        return () if term.codes else translation.list_missing(term)
+
     def find_stored(self, columns: Iterable[str]) -> dict[str, str]:
         """Returns the file's own spelling of those columns that it stores."""
         schema = self.reader.schema
@@ -116,6 +125,8 @@ class TableFile(NamedTuple):
 
     def find_type(self, name: str, *, in_file: bool = False) -> pa.DataType:
         """Returns a column's stored type, or null. `in_file` ignores directories."""
+        if (term := self.described.get(name)) and term.codes:
+            return translation.find_coded_type(term)
         if name in self.constants and not in_file:
             return self.constants[name].type
         schema = self.reader.schema
@@ -180,10 +191,12 @@ class RowBlock(NamedTuple):
                 column = pa.chunked_array([pa.repeat(value, num_stored)])
             if isinstance(column.type, pa.BaseExtensionType):
                 column = pa.chunked_array([chunk.storage for chunk in column.chunks])
+            if column.type == pa.string_view():  # which Arrow cannot filter
+                column = column.cast(pa.string())
             if self.kept is not None:
-                if column.type == pa.string_view():  # which Arrow cannot filter
-                    column = column.cast(pa.string())
                 column = column.filter(self.kept)
+            if term := self.file.described.get(name):
+                column = translation.replace_codes(column, term, self.locate)
             column_type = self.file.types.get(name)
             if column_type and is_text(column.type):
                 if column_type.kind == "values" and not self.file.is_csv:
@@ -191,6 +204,8 @@ class RowBlock(NamedTuple):
                 column = column_type.convert(column)
             if column_type and column_type.missing_values:
                 column = column_type.drop_missing_numbers(column)
+            if column_type and term and term.changes_unit:
+                column = translation.convert_unit(column, term)
             arrays[name] = column
         return pa.table(arrays)
 

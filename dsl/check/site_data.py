@@ -1,0 +1,75 @@
+"""Reads the file in which a site describes its data."""
+
+import contextlib
+from collections.abc import Iterator
+
+from diamond.dsl.check.blocks import check_header, report_misplaced_statements
+from diamond.dsl.check.context import Context, ErrorLimitError, Owner
+from diamond.dsl.check.terms import read_arguments
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.source import Source, Span
+from diamond.dsl.syntax import tree
+from diamond.dsl.syntax.parser import parse
+from diamond.dsl.vocabulary.arguments import list_fields
+from diamond.dsl.vocabulary.block_forms import SITE_BLOCK
+from diamond.dsl.vocabulary.site_data import SiteColumn, SiteData
+
+
+def is_site_data(source: Source) -> bool:
+    """Returns whether a file has a `site` block, and no other."""
+    file, _ = parse(source)
+    return file is not None and {x.word.text for x in file.blocks} == {SITE_BLOCK.word}
+
+
+def read_site_data(source: Source) -> SiteData:
+    """Returns a file's description, or raises a `SchemeError` with all its errors.
+
+    Example:
+        >>> read_site_data(Source("a", 'site { files = "export.csv" }')).files
+        'export.csv'
+    """
+    file, errors = parse(source)
+    if file is None or errors:
+        raise SchemeError(errors, source)
+    ctx, description = Context(), SiteData()
+    with contextlib.suppress(ErrorLimitError):
+        if len(file.items) == 1 and is_site_data(source):
+            description = _read_block(file.blocks[0], ctx)
+        else:
+            message = "a site's description is one `site` block, and nothing else"
+            span = file.items[0].span if file.items else Span(0, 0)
+            ctx.report("D020", message, span, expected=f"`{SITE_BLOCK.example}`")
+    if ctx.diagnostics:
+        raise SchemeError(tuple(ctx.diagnostics), source)
+    return description
+
+
+def _read_block(block: tree.Block, ctx: Context) -> SiteData:
+    check_header(block, SITE_BLOCK, ctx)
+    report_misplaced_statements(block, SITE_BLOCK, ctx)
+    owner = Owner(SITE_BLOCK.word, (), block.word.span, is_block=True)
+    settings, fields = block.select(tree.Setting), list_fields(SiteData)
+    description = SiteData(**read_arguments(settings, fields, owner, ctx))
+    for index, column in enumerate(() if ctx.diagnostics else description.columns):
+        for message, advice in _find_problems(column, description.columns[:index]):
+            ctx.report("D058", message, ctx.spans["columns", str(index)], help=advice)
+    return description
+
+
+def _find_problems(
+    column: SiteColumn, earlier: tuple[SiteColumn, ...]
+) -> Iterator[tuple[str, str]]:
+    """Yields what is wrong with a column, and a way out."""
+    name = f"`{column.name}`"
+    if any(column.name.casefold() == each.name.casefold() for each in earlier):
+        yield f"{name} is described twice", "keep one `column`"
+    if column.codes and column.changes_unit:
+        yield f"{name} has both codes and a unit", "give the numbers in `codes`"
+    if not (column.factor and column.divisor):
+        yield f"the `factor` or `divisor` of {name} is 0", "give the ratio of the units"
+    codes = [own for code in column.codes for own in code.own]
+    codes += column.missing_values
+    if len(set(codes)) < len(codes):
+        yield f"{name} lists a code twice", "give each code one meaning"
+    if any(not isinstance(x, str) and abs(x) >= 2**53 for x in codes):
+        yield f"a code of {name} has too many digits for a number", "quote it"

@@ -1,0 +1,81 @@
+"""The `site` block: how one site's own table gives the columns of a study.
+
+    site { files = "export.csv"; columns = [column(name = age, own = Alter)] }
+
+It has a file of its own, and is no part of a `Scheme`, so that nothing which stores or
+sends a scheme can carry it along. `runtime/data/site_data.py` applies it.
+"""
+
+import dataclasses
+from typing import Any
+
+from diamond.dsl.records import record
+from diamond.dsl.vocabulary.arguments import Term, arg
+from diamond.dsl.vocabulary.data import Table
+
+
+def _table_arg(name: str) -> Any:
+    """Declares the argument that replaces the table's own of this name."""
+    [field] = (each for each in dataclasses.fields(Table) if each.name == name)
+    return dataclasses.field(default=None, metadata=field.metadata)
+
+
+def _missing_arg() -> Any:
+    return arg("further codes for a missing value", default=(), allows_bare_name=True)
+
+
+@record
+class SiteCode(Term):
+    """One value of the study, and the codes that a site has for it."""
+
+    name: str | float | bool = arg("the study's value", allows_bare_name=True)
+    own: tuple[str | float | bool, ...] = arg("the site's codes", allows_bare_name=True)
+
+
+@record
+class SiteColumn(Term):
+    """One column of the study. A number becomes (x + shift) * factor / divisor."""
+
+    name: str = arg("the study's name", allows_bare_name=True)
+    own: str | None = arg(
+        "the site's name, if it differs", default=None, allows_bare_name=True
+    )
+    codes: tuple[SiteCode, ...] = arg("the column's values", default=(), family="code")
+    others: str = arg(
+        "what becomes of a value that `codes` lacks",
+        default="refuse",
+        choices=("refuse", "keep"),
+    )
+    shift: float = arg("is added first", default=0.0)
+    factor: float = arg("multiplies the sum", default=1.0)
+    divisor: float = arg("divides the product", default=1.0)
+    missing_values: tuple[str | float, ...] = _missing_arg()
+
+    @property
+    def own_name(self) -> str:
+        """The name in the site's files."""
+        return self.name if self.own is None else self.own
+
+    @property
+    def changes_unit(self) -> bool:
+        """Whether numbers are converted."""
+        return (self.shift, self.factor, self.divisor) != (0, 1, 1)
+
+
+@record
+class SiteData(Term):
+    """A site's description of its table. What it leaves unset is as in the scheme."""
+
+    files: str | None = arg("replaces the scheme's `files`", default=None)
+    held_out: str | None = arg("replaces a file pattern in `held_out`", default=None)
+    columns: tuple[SiteColumn, ...] = arg(
+        "the columns that differ from the study's", default=(), family="column"
+    )
+    missing_values: tuple[str | float, ...] = _missing_arg()
+    encoding: str | None = _table_arg("encoding")
+    separator: str | None = _table_arg("separator")
+    header: int | None = _table_arg("header")
+    quotes: str | None = _table_arg("quotes")
+    decimal: str | None = _table_arg("decimal")
+    dates: str | None = _table_arg("dates")
+    sheet: str | None = _table_arg("sheet")
