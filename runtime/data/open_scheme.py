@@ -30,7 +30,7 @@ from diamond.dsl.vocabulary.roles import (
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import has_classes
-from diamond.runtime.data import site_encodings
+from diamond.runtime.data import site_data, site_encodings
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     NO_TARGET,
@@ -100,6 +100,10 @@ def open_scheme_data(
     num_sites = count_sites(scheme)
     local_sites = list_local_sites(rank, num_processes, num_sites)
     limits = make_limits(scheme, root, policies)
+    partition = get_partition(scheme)
+    has_site_files = isinstance(partition, Files)
+    if site_data.is_active() and not has_site_files:
+        raise DataError(site_data.NEEDS_SITE_TABLES)
     if isinstance(config, Table) and config.key is not None:
         if config.target is None:
             raise DataError(NO_TARGET)
@@ -108,8 +112,7 @@ def open_scheme_data(
         local_parties, num_parties = _find_parties(scheme, rank, num_processes)
         parties = Parties(local_parties, num_parties, gather_results)
         return join_tables(config, root, seed, loss, parties, log)
-    partition = get_partition(scheme)
-    if isinstance(partition, Files):
+    if has_site_files:
         return _open_sites(scheme, local_sites, root, log, gather_results, limits)
     # Except with `files`, every process opens the full dataset and splits it.
     data: Dataset
@@ -336,13 +339,15 @@ def _make_site_config(config: Any, site: int, num_sites: int) -> Any:
     changes: dict[str, Any] = _fill_site_patterns(config, site)
     if not isinstance(config, PluginData):
         changes["batch"] = config.batch // num_sites
-    return dataclasses.replace(config, **changes, partition=None)
+    config = dataclasses.replace(config, **changes, partition=None)
+    return site_data.apply_description(config, site)
 
 
 @contextlib.contextmanager
 def _name_site_in_errors(site: int, scheme: Scheme) -> Iterator[None]:
     try:
-        yield
+        with site_data.name_own_columns(site):
+            yield
     except DataError as error:
         share = f", which has 1/{count_sites(scheme)} of each batch"
         share = "" if find_regime(scheme.model).step_reads_all_rows else share

@@ -1,11 +1,13 @@
 """Checks a site's data, description and policy as `join` does, with no coordinator."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.explain import describe_reading
+from diamond.runtime.data.table.comparison import compare_sites
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.disclosure import describe_study
 from diamond.runtime.federation.site_setup import SiteSetup
@@ -22,10 +24,20 @@ def rehearse_site(
         raise SetupError(f"the scheme has the sites 0 to {num_sites - 1}, not {site}")
     policies = collect_policies(scheme, Path(), own)
     setup = SiteSetup(scheme, site, Path(), policies, bool(own), note)
-    data, study = setup.open_alone()
+    scans: list[Any] = []
+
+    def keep_scans(scan: Callable[[], Any]) -> list[Any]:
+        scans.extend(scan())
+        return [scans]
+
+    data, study = setup.open_alone(keep_scans)
+    reading, values = describe_reading(data.fingerprint.preprocessing), list[str]()
+    if reading and scans:  # The scales and levels show a wrong unit or code.
+        compare_sites({site: scans[site]}, scheme.data, values.append)
     parts = (
         describe_study(scheme, site, "the scheme", (data, study)),
-        describe_reading(data.fingerprint.preprocessing),
+        reading,
+        *values,
         "this site's data fits the scheme, and nothing was sent",
     )
     return "\n\n".join(filter(None, parts))

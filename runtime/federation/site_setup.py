@@ -91,9 +91,9 @@ class SiteSetup:
         preflight(study.session, self.note, self._num_sites)
         return study
 
-    def open_alone(self) -> tuple[Dataset, Study]:
+    def open_alone(self, gather: GatherResults) -> tuple[Dataset, Study]:
         """Like `open_study`, as if all sites had this site's data. Sends nothing."""
-        data = self._open_data(gather_locally, self.note)
+        data = self._open_data(gather, self.note)
         self._check(study := self._plan_alone(data))
         return data, study
 

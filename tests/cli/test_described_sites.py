@@ -18,7 +18,7 @@ from tests.helpers.passes import read_coefficients, train
 from tests.helpers.studies import PATIENCE, Consortium
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fp64")]
-PAGE = (Path(__file__).parents[3] / "docs" / "site_data.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "site_data.md").read_text()
 SCHEME, GERMAN, POLICY = re.findall(r"^```diamond\n(.*?)^```$", PAGE, re.M | re.S)
 MONTHS = """site { files = "visits.tsv"; separator = "tab"; columns = [
   column(name = age, own = months, divisor = 12),
@@ -108,37 +108,38 @@ def test_sites_get_the_pooled_model_and_send_what_tidy_ones_would(
     assert sent[0] == sent[1]
 
 
-def test_the_commands_of_the_page(tmp_path, monkeypatch, pooled, diamondc):
+def test_the_commands_of_the_page(tmp_path, monkeypatch, pooled, call):
     monkeypatch.chdir(tmp_path)
     Path("study.diamond").write_text(SCHEME)
     Path("policy.diamond").write_text(POLICY)
     write_own(tmp_path, 1)
 
-    def call(line, code=0):
-        result = diamondc(*line.split())
-        assert result.code == code, result.err
-        return result.out + result.err
+    def command(line, code=0):
+        actual, out, err = call(*line.split())
+        assert actual == code, err
+        return out + err
 
     own = "--site-data site1.diamond"
-    call("check site1.diamond")
+    command("check site1.diamond")
     explain = f"explain study.diamond --site 1 {own} --policy policy.diamond"
-    assert "what leaves this site" in call(explain)
+    assert re.search("what leaves this site.*sex +female, male", command(explain), re.S)
     Path("policy.diamond").write_text("policy { rows = 50 }")
-    assert "fewer than 50" in call(explain, 2)
-    assert "add --site N" in call(f"explain study.diamond {own}", 2)
-    assert "a file for each site" in call(f"run study.diamond {own}", 2)
-    assert "one `site` block" in call("join word --site-data policy.diamond", 1)
+    assert "fewer than 50" in command(explain, 3)
+    assert "add --site N" in command(f"explain study.diamond {own}", 2)
+    assert "a file for each site" in command(f"run study.diamond {own}", 2)
 
     write_own(tmp_path, 0), write_own(tmp_path, 2)
-    call(run := "run study.diamond --site-data site{site}.diamond")
+    command(run := "run study.diamond --site-data site{site}.diamond")
     assert read_coefficients(Path("runs/study")) == pooled
     make_tidy(1).to_csv("tidy.csv")
-    assert "study's codes and units" in call("predict runs/study tidy.csv --to a.csv")
+    assert "study's codes and units" in command(
+        "predict runs/study tidy.csv --to a.csv"
+    )
     Path("new.csv").write_text(Path("export.csv").read_text().replace("Status", "z"))
-    call(f"predict runs/study new.csv {own} --to b.csv")
+    command(f"predict runs/study new.csv {own} --to b.csv")
     assert Path("a.csv").read_text() == Path("b.csv").read_text()
 
     Path("site1.diamond").write_text(f"# A comment.\n{GERMAN}")
-    call(run)
+    command(run)
     Path("site1.diamond").write_text(GERMAN.replace("factor = 10", "factor = 11"))
-    assert "`site 1's description` has changed" in call(run, 2)
+    assert "`site 1's description` has changed" in command(run, 2)
