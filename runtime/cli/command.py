@@ -53,6 +53,7 @@ class LazyGroup(click.Group):
     """A click group that loads subcommand `x` from function `x` in `cli/x.py`."""
 
     PUBLIC_COMMANDS = (
+        "audit",
         "check",
         "cite",
         "compare",

@@ -7,6 +7,7 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
+from diamond.runtime.storage.sites import name_sites
 
 # `serve` is often started in the background just before, and has to load its scheme.
 WAIT_SECONDS, POLL_SECONDS = 20.0, 0.1
@@ -14,7 +15,7 @@ WAIT_SECONDS, POLL_SECONDS = 20.0, 0.1
 
 @click.command(
     epilog=options.format_examples(
-        "diamondc invite runs/study --site 0",
+        "diamondc invite runs/study --site 0 --name Oslo",
         "diamondc invite runs/study --site 1 --address study.example.org:443",
     )
 )
@@ -26,7 +27,19 @@ WAIT_SECONDS, POLL_SECONDS = 20.0, 0.1
     help="Where the site finds the coordinator, such as a public name or a tunnel; by "
     "default, the address that `serve` listens on.",
 )
-def invite(run: Path, site: int, address: str | None) -> None:
+@click.option("--name", help="What messages and `status` call the site from now on.")
+@click.option(
+    "--expires",
+    "days",
+    type=click.IntRange(1, 3650),
+    default=14,
+    show_default=True,
+    metavar="DAYS",
+    help="Time within which the invitation must first be used.",
+)
+def invite(
+    run: Path, site: int, address: str | None, name: str | None, days: int
+) -> None:
     """Print an invitation for one site of a served run.
 
     RUN is the run directory of `diamondc serve`. The site gives the invitation to
@@ -43,13 +56,16 @@ def invite(run: Path, site: int, address: str | None) -> None:
 
     if address is not None:
         parse_address(address)  # A mistake need not wait for `serve`.
-    invitation = _invite_once_served(run, site, address)
+    expires = int(time.time()) + days * 24 * 3600
+    invitation = _invite_once_served(run, site, address, name, expires)
     click.echo(invitation)
     target = parse_address(read_invitation(invitation).address)
+    invited = name_sites(f"site {site}", run)
     print_note(
-        f"send this privately to site {site}, which runs `diamondc join INVITATION` in "
+        f"send this privately to {invited}, which runs `diamondc join INVITATION` in "
         f"the folder of its data and connects to {target}"
     )
+    print_note(time.strftime("it expires on %Y-%m-%d %H:%M UTC", time.gmtime(expires)))
     if address is None and target.is_loopback:
         print_note(
             "only this machine can reach that address; for others, serve with "
@@ -59,14 +75,16 @@ def invite(run: Path, site: int, address: str | None) -> None:
         print_note("if the site knows this machine by another name, add --address")
 
 
-def _invite_once_served(run: Path, site: int, address: str | None) -> str:
+def _invite_once_served(
+    run: Path, site: int, address: str | None, name: str | None, expires: int
+) -> str:
     from diamond.runtime.federation.network.authority import Authority, NotServedError
 
     for attempt in range(round(WAIT_SECONDS / POLL_SECONDS)):
         try:
-            return Authority.open(run).invite(site, address)
+            return Authority.open(run).invite(site, address, name, expires)
         except NotServedError:
             if attempt == round(2 / POLL_SECONDS):
                 print_note(f"waiting for `diamondc serve` to start in {run}")
             time.sleep(POLL_SECONDS)
-    return Authority.open(run).invite(site, address)
+    return Authority.open(run).invite(site, address, name, expires)

@@ -1,5 +1,9 @@
 """`diamondc join`: one site of a served run."""
 
+import contextlib
+import getpass
+import os
+import platform
 import signal
 import sys
 from functools import partial
@@ -22,6 +26,9 @@ from diamond.runtime.cli.scheme import (
 from diamond.runtime.failures import RunInterruptedError, SetupError
 from diamond.runtime.system.stop_signals import list_stop_signals
 
+MAX_MAIL_BYTES = 2**20
+ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
+
 
 @click.command(
     epilog=options.format_examples(
@@ -30,6 +37,7 @@ from diamond.runtime.system.stop_signals import list_stop_signals
     )
 )
 @click.argument("invitation")
+@click.argument("rest", nargs=-1, metavar="")  # of an invitation that was wrapped
 @options.policy
 @options.out
 @click.option(
@@ -38,6 +46,7 @@ from diamond.runtime.system.stop_signals import list_stop_signals
     is_flag=True,
     help="Do not ask before the first statistic is sent. Only a terminal is asked.",
 )
+@click.option("--agreed-by", metavar="NAME", help="Who agrees, for `diamondc audit`.")
 @click.option(
     "--dry-run", is_flag=True, help="Show the scheme and what it would send, and exit."
 )
@@ -46,47 +55,59 @@ from diamond.runtime.system.stop_signals import list_stop_signals
 @options.output_format
 def join(
     invitation: str,
+    rest: tuple[str, ...],
     policy_file: str | None,
     out: Path | None,
     agrees: bool,
+    agreed_by: str | None,
     dry_run: bool,
     heartbeat_timeout: int,
     output_format: str,
 ) -> None:
     """Train as one site of a served run, on the data in this directory.
 
-    INVITATION comes from `diamondc invite`. The site opens no port and receives no
-    code, only the scheme. It shows what will leave it, and sends nothing that the
-    scheme does not call for or that --policy forbids. Its checkpoints stay here.
+    INVITATION is the word from `diamondc invite`, or a file that has it. The site opens
+    no port and receives no code, only the scheme. It shows what will leave it, and
+    sends nothing that the scheme does not call for or that --policy forbids. Its
+    checkpoints stay here.
 
     A broken connection is dialed again, and the same command resumes after a restart.
     At the end, the run directory has the model for `predict` and `export`. Requires
     `pip install 'diamondc[sites]'`.
     """
+    from diamond.runtime.federation.network.addresses import (
+        describe_route,
+        parse_address,
+    )
     from diamond.runtime.federation.network.extra import require_extra
     from diamond.runtime.federation.network.invitation import read_invitation
 
     require_extra()
-    name = read_invitation(invitation).name
+    with contextlib.suppress(OSError), Path(invitation).open("rb") as mail:
+        invitation = mail.read(MAX_MAIL_BYTES).decode(errors="replace")
+    invitation = " ".join([invitation, *rest])
+    invited = read_invitation(invitation)
+    name, route = invited.name, describe_route(parse_address(invited.address))
+    if invited.site_name:
+        print_note(f"this invitation is for {invited.site_name}")
+    print_note(f"connecting to {invited.address} {route}")
     policy = load_policy(policy_file)
     with freeze_imports():
         from diamond.runtime.cli.result import print_result
         from diamond.runtime.console.progress_bar import open_progress
+        from diamond.runtime.federation.consent import Earlier
         from diamond.runtime.federation.join import JoinOptions, join_study
         from diamond.runtime.federation.protocol import DeclinedError, digest_plugins
 
-    def ask_consent(text: str, has_agreed: bool) -> None:
+    def ask_consent(text: str, earlier: Earlier) -> str | None:
         if dry_run:
             click.echo(text)
             raise DeclinedError
-        if has_agreed:
-            return
-        click.echo(text, err=True)
+        if not earlier.covers:
+            click.echo(text, err=True)
         if policy is None:
             print_note("warning: without --policy, this site accepts any scheme")
-        asks = not agrees and sys.stdin is not None and sys.stdin.isatty()
-        if asks and not click.confirm("\ntake part?", err=True):
-            raise DeclinedError("declined; nothing about the data was sent")
+        return None if earlier.covers else BY_FLAG if agrees else _ask(earlier.how)
 
     def stop(number: int, frame: object) -> None:
         raise RunInterruptedError("stopped; the same command joins again", number)
@@ -102,6 +123,7 @@ def join(
         policies=key_by_ledger(policy, policy_file),
         plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
         timeout=heartbeat_timeout,
+        who=f"{agreed_by} as {_name_account()}" if agreed_by else _name_account(),
     )
     progress = open_progress(sys.stderr)
     try:
@@ -109,12 +131,34 @@ def join(
     except DeclinedError:
         if not dry_run:
             raise
-        print_note(
-            "nothing about the data was sent; to take part, join from here again"
-        )
+        print_note("nothing about the data was sent; to take part, join again")
         return
     print_note(f"{format_bytes(num_bytes)} have left this site during the run")
     print_result(name, result, {}, output_format)
+
+
+def _ask(earlier_how: str | None) -> str:
+    """Returns how the site agrees without --yes, or raises `DeclinedError`."""
+    from diamond.runtime.federation.protocol import DeclinedError
+
+    if sys.stdin is not None and sys.stdin.isatty():
+        if not click.confirm("\ntake part?", err=True):
+            raise DeclinedError("declined; nothing about the data was sent")
+        return ASKED
+    # A service that restarts `join` must not widen what a person has agreed to.
+    if earlier_how in (ASKED, BY_FLAG):
+        raise DeclinedError(
+            "this differs from what the site has agreed to, and none of it was sent: "
+            "join in a terminal, or with --yes"
+        )
+    return UNASKED
+
+
+def _name_account() -> str:
+    user = str(os.getuid())
+    with contextlib.suppress(KeyError, OSError):  # A container's user may have no name.
+        user = getpass.getuser()
+    return f"{user}@{platform.node()}"
 
 
 def _load_served_scheme(text: str, policy: Policy | None) -> Scheme:

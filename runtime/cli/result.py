@@ -13,6 +13,7 @@ from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_t
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
 from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.reports.sections import Section, format_cell, format_section
+from diamond.runtime.storage.sites import name_sites
 
 if TYPE_CHECKING:
     from diamond.runtime.inference.sums import Findings
@@ -60,7 +61,7 @@ def print_result(
         rows["lost"] = format_count(counts.lost_members, "member")
         if num_dropped := counts.dropped_gradients:
             rows["dropped"] = f"{num_dropped:,} gradients, late or redundant"
-    print_summary(name, rows)
+    print_summary(name, {name_sites(label, run_dir): x for label, x in rows.items()})
     if result.schedule:
         click.echo("\n  ".join(["", *format_table(_tabulate_schedule(result))]))
     if findings:

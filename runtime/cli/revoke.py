@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from diamond.runtime.cli import options
+from diamond.runtime.storage.sites import name_sites
 
 
 @click.command(epilog=options.format_examples("diamondc revoke runs/study --site 1"))
@@ -23,7 +24,8 @@ def revoke(run: Path, site: int) -> None:
     require_extra()
     from diamond.runtime.federation.network.authority import Authority
 
+    subject = name_sites(f"site {site}", run)
     if Authority.open(run).revoke(site):
-        click.echo(f"revoked site {site}")
+        click.echo(f"revoked {subject}")
     else:
-        click.echo(f"site {site} has no key or invitation to revoke")
+        click.echo(f"{subject} has no key or invitation to revoke")

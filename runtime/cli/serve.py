@@ -9,6 +9,8 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_scheme
+from diamond.runtime.failures import Failure
+from diamond.runtime.storage.sites import name_sites
 
 
 @click.command(
@@ -91,6 +93,13 @@ def serve(
         plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
         log=open_tensorboard(run_dir / "tensorboard") if tensorboard else None,
     )
-    with source_map.locate_errors():
-        study, result = serve_sites(scheme, serve_options, open_progress(sys.stderr))
+    progress = open_progress(sys.stderr)
+    show_note = progress.note
+    progress.note = lambda text: show_note(name_sites(text, run_dir))  # type: ignore[method-assign]
+    try:
+        with source_map.locate_errors():
+            study, result = serve_sites(scheme, serve_options, progress)
+    except Failure as error:
+        error.args = name_sites(str(error), run_dir), *error.args[1:]
+        raise
     print_result(scheme.name, result, study.session.plan.wire_bytes(), output_format)

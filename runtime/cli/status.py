@@ -35,8 +35,9 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
 
     Each RUN is a run directory; by default, all in runs/. A row shows the step, loss,
     latest evaluation, throughput, remaining time and latest checkpoint. The state is
-    `training` while a process on any host is training in the directory. A run of
-    --engine actors or of serve also gets a line about its members.
+    `training` while a process on any host is training in the directory, and `waiting`
+    while `serve` or `join` waits for others. A run of --engine actors or of serve also
+    gets a line about its members.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table
@@ -78,14 +79,16 @@ def _format_row(run_status: "RunStatus") -> list[str]:
 def _describe_members(run_status: "RunStatus") -> str:
     """Returns a line that counts the members that are present, and names the others."""
     members = run_status.members
-    absent = [
-        f"{member.rank} is awaited"
-        if member.since_step is None
-        else f"{member.rank} was lost at step {member.since_step:,}"
-        for member in members
-        if member.state != "present"
-    ]
-    verb = "are" if run_status.state == "training" else "were last"
+    absent = []
+    for member in members:
+        subject = f"{member.rank} ({member.name})" if member.name else member.rank
+        if member.state == "lost":
+            absent.append(f"{subject} was lost at step {member.since_step:,}")
+        elif member.state == "connected":
+            absent.append(f"{subject} is connected, and has yet to agree")
+        elif member.state == "awaited":
+            absent.append(f"{subject} is awaited")
+    verb = "are" if run_status.process else "were last"
     count = f"{len(members) - len(absent)} of {len(members)} members {verb} present"
     return f"{run_status.run}: " + "; ".join([count, *absent])
 

@@ -8,9 +8,12 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.imported import Listing, digest_model
 from diamond.runtime.data.user_datasets import count_held_out
+from diamond.runtime.federation.farewell import encode_inputs, name_inputs
 from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.policy import describe_statistics
 from diamond.runtime.policy.disclosure import describe_exchanges
+
+MIN_LISTED_BYTES = 2**14
 
 
 def describe_study(
@@ -39,11 +42,15 @@ def describe_study(
 def list_disclosures(study: Study, statistics: Sequence[str] = ()) -> list[str]:
     """Lists what leaves a site. A coordinator knows only the kinds of `statistics`."""
     total = format_bytes(study.estimate_sent_bytes())
+    inputs = name_inputs(study) if statistics else "its preprocessing or tokenizer"
+    # A smaller size would ask for consent again whenever a mean gains a digit.
+    if statistics and (size := len(encode_inputs(study))) >= MIN_LISTED_BYTES:
+        inputs += f": {format_bytes(size)}"
     sections = {
         "once, and passed on to the other sites": statistics or _WITHOUT_PREVIEW[:1],
         f"in {study.num_steps:,} steps, about {total} with headers, or more if other "
         "sites have more classes or categories": _describe_rounds(study),
-        "if this site is asked": _describe_requests(study),
+        "if this site is asked": _describe_requests(study, inputs),
     }
     return [
         x for title, part in sections.items() for x in (f"{title}:", *_indent(part))
@@ -65,7 +72,7 @@ _WITHOUT_PREVIEW = (
     "the counts, names and statistics of the columns or classes that the scheme uses",
     "the updates of its exchanges, whose size depends on the other sites' classes",
     "the mean loss of each round, and the sums of metrics over the held-out examples",
-    "the model, to a site that returns and at the end",
+    "the model, to a site that returns, and at the end with its preprocessing",
 )
 
 
@@ -90,14 +97,14 @@ def _describe_rounds(study: Study) -> list[str]:
     return lines
 
 
-def _describe_requests(study: Study) -> list[str]:
+def _describe_requests(study: Study, inputs: str) -> list[str]:
     model = format_bytes(count_bytes(study.replica_layouts))
     state = format_bytes(count_bytes(study.list_common_layouts(study.num_steps)))
     owner = "its own" if study.needs_mean(study.num_steps) else "the common"
     return [
         "rounds and evaluations again, after a rollback",
         f"{owner} model with the exchange's state, for a site that returns: {state}",
-        f"the common model at the end: {model}",
+        f"the common model at the end: {model}, with {inputs}",
     ]
 
 

@@ -1,14 +1,20 @@
 """The end of a run at a site: it may send the model, or fetch it. See `handover`."""
 
+import json
+from collections.abc import Callable, Iterable
 from typing import Any
 
-from diamond.runtime.failures import RunError
+import numpy as np
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.failures import InvalidSchemeError, RunError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.guard import list_layouts, require
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.federation.results import RESULT_KEYS, get_model_step, is_result
-from diamond.runtime.federation.study import Study
+from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.tasks.model_inputs import CALL
@@ -18,17 +24,53 @@ _DECLINE = Message({"kind": protocol.DECLINE})
 
 def offer_model(link: Link, step: int, study: Study, models: ModelStore) -> None:
     """Says that the site has the model of `step`, and sends it if it is asked to."""
-    link.send(Message({"kind": protocol.HAS_MODEL}))
+    # As an array, since a tokenizer can exceed the limit of a header.
+    inputs = np.frombuffer(encode_inputs(study), np.uint8)
+    link.send(Message({"kind": protocol.HAS_MODEL, "inputs": inputs.size}))
     if link.receive().kind == protocol.SEND_MODEL:
         # Only the exchanges have shaped this model, so it tells the coordinator nothing
         # that it has not seen.
         model = models.read_model(step)
-        header = {"kind": protocol.MODEL, "inputs": _select_inputs(study)}
+        header = {"kind": protocol.MODEL}
         try:
-            link.send(Message(header, model) if model else _DECLINE)
+            link.send(Message(header, [*model, inputs]) if model else _DECLINE)
         except QuotaError:
             link.send(_DECLINE)
         link.receive()
+
+
+def check_room(
+    study: Study, policies: Iterable[Policy], note: Callable[[str], None]
+) -> None:
+    """Holds the last message against `bytes`, before the first step.
+
+    Raises:
+        InvalidSchemeError: If the preprocessing does not fit. The model alone draws a
+            warning, since a policy may mean to allow only compressed updates.
+    """
+    inputs, model = len(encode_inputs(study)), count_bytes(study.replica_layouts)
+    total = study.estimate_sent_bytes() + inputs + model
+    limit = min((x.bytes for x in policies if x.bytes is not None), default=total)
+    problem = (
+        f"the policy's {format_bytes(limit)} leave no room for the final model "
+        f"({format_bytes(model)}) with {name_inputs(study)} ({format_bytes(inputs)})"
+    )
+    advice = f"raise `bytes` above {format_bytes(total)}"
+    if total - model > limit:
+        raise InvalidSchemeError(f"{problem}: {advice}")
+    if total > limit:
+        note(f"warning: {problem}: {advice}, unless another site sends it")
+
+
+def name_inputs(study: Study) -> str:
+    """Returns what `encode_inputs` has, for a reader."""
+    has_tokenizer = "tokenizer" in _select_inputs(study)
+    return "the whole tokenizer" if has_tokenizer else "its preprocessing"
+
+
+def encode_inputs(study: Study) -> bytes:
+    """Returns the JSON that goes with the model."""
+    return json.dumps(_select_inputs(study)).encode()
 
 
 def _select_inputs(study: Study) -> dict[str, Any]:

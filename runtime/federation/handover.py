@@ -5,7 +5,8 @@ fetches it, also from a coordinator that is started again on the finished run.
 """
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.disclosure import list_disclosures
@@ -16,12 +17,14 @@ from diamond.runtime.federation.results import RESULT_KEYS, get_model_step
 from diamond.runtime.federation.study import Study
 from diamond.runtime.federation.transport import admit
 from diamond.runtime.islands.event_loop import POLL_SECONDS
-from diamond.runtime.islands.messages import READY, Message
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.islands.messages import READY, Array, Message
+from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES, RunDirectory
+from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 AWAY_SECONDS = 600.0  # that sites which are not connected are awaited
 # What a site is doing, besides the kind of the message whose answer it awaits.
 _TOLD, _UPLOADING = "told", "uploading"
+_SIZE_FIELD = {"inputs": partial(protocol.is_count, limit=MAX_INPUTS_BYTES)}
 
 
 class Handover:
@@ -45,6 +48,7 @@ class Handover:
         self._finish = Message(finish)
         self._states: dict[int, str] = {}  # by connection
         self._asked_at: dict[int, float] = {}
+        self._input_sizes: dict[int, int] = {}  # of the JSON that goes with the model
 
     def run(
         self,
@@ -95,8 +99,9 @@ class Handover:
             by_state.setdefault(self._states.get(guest.connection), []).append(guest)
         holders, askers = (by_state.get(kind, []) for kind in protocol.OFFERS)
         for guest in by_state.get(None, []):
-            for kind in protocol.OFFERS:  # A late site may also have more on its way.
-                guest.owed.allow(Expected(kind))
+            # A late site may also have more on its way.
+            guest.owed.allow(Expected(protocol.HAS_MODEL, _SIZE_FIELD))
+            guest.owed.allow(Expected(protocol.SEND_MODEL))
             self._send(guest, self._finish)
         if self._record.has_model:
             for guest in holders:
@@ -105,8 +110,10 @@ class Handover:
                 model = self._models.read_model(self._step) or ()
                 self._send(guest, Message({"kind": protocol.MODEL}, model))
         elif holders and _UPLOADING not in by_state:
-            fields = {"inputs": lambda value: type(value) is dict}
-            upload = Expected(protocol.MODEL, fields, self._study.replica_layouts)
+            inputs = "uint8", (self._input_sizes[holders[0].connection],)
+            upload = Expected(
+                protocol.MODEL, {}, [*self._study.replica_layouts, inputs]
+            )
             holders[0].owed.expect_one_of(upload, Expected(protocol.DECLINE))
             self._send(holders[0], Message({"kind": protocol.SEND_MODEL}), _UPLOADING)
         elif missing <= {guest.site for guest in askers}:  # Nobody else can bring it.
@@ -125,17 +132,26 @@ class Handover:
         self._reception.save_record()
         self._send(guest, Message({"kind": protocol.BYE}))
 
+    def _save_model(self, guest: Guest, model: Sequence[Array], text: bytes) -> None:
+        try:
+            inputs = check_type(dict, parse_json(text))
+        except (ValueError, TypeError):
+            self._reception.drop(guest, "sent a model with malformed preprocessing")
+            return
+        self._models.write_model(self._step, model, self._step)
+        self._run.write_inputs({**inputs, **self._study.session.inputs})
+        self._record.has_model = True
+        self._dismiss(guest)
+
     def _receive(self) -> None:
         match self._reception.receive(POLL_SECONDS):
             case guest, Message() as ready if ready.kind == READY:
                 admit(self._study, self._reception, guest, ready)
-            case guest, Message({"kind": kind}) if kind in protocol.OFFERS:
+            case guest, Message({"kind": kind} as offer) if kind in protocol.OFFERS:
                 self._states[guest.connection] = kind
-            case guest, Message({"kind": protocol.MODEL, "inputs": inputs}, model):
-                self._models.write_model(self._step, model, self._step)
-                self._run.write_inputs({**inputs, **self._study.session.inputs})
-                self._record.has_model = True
-                self._dismiss(guest)
+                self._input_sizes[guest.connection] = offer.get("inputs", 0)
+            case guest, Message({"kind": protocol.MODEL}, [*model, inputs]):
+                self._save_model(guest, model, inputs.tobytes())
             case guest, Message({"kind": protocol.DECLINE}):
                 self._dismiss(guest)
             case guest, str(reason) if guest.site not in self._record.served:

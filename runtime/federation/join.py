@@ -8,6 +8,7 @@ steps outlive the connection. Every message passes, from the member outwards:
 
 import contextlib
 import hashlib
+import random
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -20,9 +21,11 @@ from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import format_2
 from diamond.runtime.data.imported import Listing, check_pinned
 from diamond.runtime.data.limits import DataLimits
-from diamond.runtime.failures import SetupError, explain_out_of_memory
-from diamond.runtime.federation import farewell, model_transfer, protocol
+from diamond.runtime.failures import RunError, SetupError, explain_out_of_memory
+from diamond.runtime.federation import consent, farewell, model_transfer, protocol
+from diamond.runtime.federation.audit import AuditLog
 from diamond.runtime.federation.catch_up import CatchUpLink
+from diamond.runtime.federation.consent import ConsentLink, Earlier
 from diamond.runtime.federation.disclosure import (
     describe_model,
     describe_study,
@@ -32,7 +35,12 @@ from diamond.runtime.federation.guard import FinishedError, GuardedLink, require
 from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.model_store import ModelStore
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.site import Connection, Identity, enroll
+from diamond.runtime.federation.network.site import (
+    Connection,
+    Identity,
+    copy_key,
+    enroll,
+)
 from diamond.runtime.federation.network.traffic import HANDSHAKE_BYTES
 from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.federation.record import read_site_file
@@ -49,12 +57,15 @@ from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.policy import describe_statistics
 from diamond.runtime.policy.daily_limit import collect_policies
 from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.storage.sites import write_presence
 from diamond.runtime.training.metrics import MetricsLog
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.run_store import WAY_OUT
 
-REDIAL_SECONDS = 2.0
+REDIAL_SECONDS = 2.0  # the first pause
+# Pauses grow to this multiple, so that a site meets a coordinator that waits a minute.
+BACKOFF, MAX_BACKOFF, JITTER = 1.6, 10.0, 0.2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,20 +76,21 @@ class JoinOptions:
         root: Directory of the site's data. No file outside it is opened.
         run_dir: Directory for its key, checkpoints and logs.
         load: Parses the coordinator's scheme and holds it against the site's policy.
-        ask_consent: Shows a text, and raises unless the site agrees. Its second
-            argument says whether the site has agreed to the same scheme before.
+        ask_consent: Shows a text, and returns how the site agrees, or raises.
         policies: The site's policies, by the path of their ledger.
         plugins: Result of `digest_plugins`.
         timeout: Seconds of silence after which the site dials again.
+        who: The person or account that agrees, for the log.
     """
 
     root: Path
     run_dir: Path
     load: Callable[[str], Scheme]
-    ask_consent: Callable[[str, bool], None]
+    ask_consent: Callable[[str, Earlier], str | None]
     policies: Mapping[Path, Policy] = field(default_factory=dict)
     plugins: Mapping[str, str] = field(default_factory=dict)
     timeout: float = 30.0
+    who: str = ""
 
 
 def join_study(
@@ -99,8 +111,16 @@ def join_study(
         site_file = read_site_file(run.path)
         if run.list_saved_steps() and not site_file.run:
             raise SetupError(f"{run.path} has another run; {WAY_OUT}")
+        write_presence(run.path, is_waiting=True)
+        stack.callback(write_presence, run.path)
+        nearby = [*options.root.glob("runs/*"), *run.path.parent.glob("*")]
+        if former := copy_key(invitation, nearby, run.path):
+            progress.note(f"took this site's key from {former}, which keeps its log")
+            site_file.bytes += read_site_file(former).bytes
+            site_file.write(run.path)
         try:
-            identity = enroll(invitation, run.path)
+            # Until the site agrees, another folder may take the invitation over.
+            identity = enroll(invitation, run.path, renews=not site_file.accepted)
         except ConnectionError as error:
             raise SetupError(str(error)) from error
         progress.note(f"this is site {identity.site} of `{name}`")
@@ -126,8 +146,10 @@ class _Site:
         self.meter = Meter(self._file, run.path)
         self.meter.policies = options.policies
         stack.callback(self.meter.close)
-        if not self._file.bytes:  # No connection has counted the enrolment.
-            self.meter.reserve(HANDSHAKE_BYTES)
+        if not self._file.accepted:  # No connection counts the enrolment.
+            self.meter.reserve(self.meter.num_bytes + HANDSHAKE_BYTES)
+        self._audit = AuditLog(run.path, identity.address, stack)
+        self._backoff = 1.0
         self._text = ""  # of the scheme
         self._listing: Listing = {}
         self._may_fetch = False
@@ -152,12 +174,15 @@ class _Site:
                 if str(error) != last_cause:
                     last_cause = str(error)
                     self._progress.note(f"{error}; trying again until Ctrl-C")
-            time.sleep(REDIAL_SECONDS)
+            write_presence(self._run.path, is_waiting=True)
+            jitter = random.uniform(1 - JITTER, 1 + JITTER)
+            time.sleep(REDIAL_SECONDS * self._backoff * jitter)
+            self._backoff = min(self._backoff * BACKOFF, MAX_BACKOFF)
 
     def _attend_once(self) -> dict[str, Any]:
         timeout = self._options.timeout
         connection = Connection(self._identity, timeout=timeout, check=self._check_size)
-        link = MeteredLink(connection, self.meter)
+        link = MeteredLink(connection, self.meter, self._audit)
         try:
             with connection:
                 try:
@@ -166,7 +191,7 @@ class _Site:
                     raise
                 except BaseException as error:
                     cause = protocol.classify_failure(error)
-                    with contextlib.suppress(QuotaError):
+                    with contextlib.suppress(RunError):  # of the quota or the log
                         link.send(Message({"kind": protocol.FAIL, "cause": cause}))
                     raise
         finally:
@@ -179,13 +204,14 @@ class _Site:
     def _attend(self, link: Link) -> dict[str, Any]:
         link.send(Message({"kind": protocol.HELLO, "version": protocol.read_version()}))
         self._check_offer(offer := link.receive())
+        self._backoff = 1.0
         with format_2.activate(offer.header.get("format", 2) == 2):
             study = self._study = self._study or self._prepare(link)
         site, policies = self._identity.site, list(self.meter.policies.values())
         laps = CatchUpLink(PiecewiseLink(link), self._duties.idle, study.num_steps)
         guard = GuardedLink(laps, study, site, policies)
         self._duties.get_history = lambda: guard.history
-        watched = ProgressLink(guard, study, self._log, self._progress)
+        watched = ProgressLink(guard, study, self._log, self._progress, self._run.path)
         member = RoundMember(self._duties, study.island, watched, study.session)
         try:
             with explain_out_of_memory(lambda: study.session.plan):
@@ -217,7 +243,7 @@ class _Site:
             isinstance(text, str) and isinstance(run, str) and type(plugins) is dict
         ):
             raise SetupError("the coordinator has sent a malformed scheme")
-        if self._file.run not in ("", run):
+        if self._file.accepted and self._file.run != run:
             raise SetupError(f"{self._run.path} has another run; {WAY_OUT}")
         own = self._options.plugins
         for name in sorted(plugins.keys() | own.keys()):
@@ -248,9 +274,34 @@ class _Site:
         text = describe_study(scheme, site, self._identity.address, None)
         text += describe_model(listing, f"to be fetched into {str(path)!r}")
         text += "\n  exact figures follow, and nothing about the data leaves until then"
-        self._options.ask_consent(text, self._may_fetch)
+        how = self._options.ask_consent(text, Earlier(self._may_fetch))
+        if not self._may_fetch:
+            self._audit.add_consent(who=self._options.who, how=how, text=text)
         self._may_fetch, self._max_bytes = True, model_transfer.PIECE_BYTES
         model_transfer.fetch_model(link, path, listing, site, self._progress.note)
+
+    def _agree(self, scheme: Scheme, preview: Preview, scan: Any) -> None:
+        """Returns once the log has the site's consent to all that will leave."""
+        identity, note, run = self._identity, self._progress.note, self._file.run
+        if preview:
+            farewell.check_room(preview[1], self.meter.policies.values(), note)
+        text = describe_study(scheme, identity.site, identity.address, preview)
+        text += describe_model(self._listing, "which this site has")
+        preprocessing = preview[0].fingerprint.preprocessing if preview else {}
+        names = consent.list_names(scan, preprocessing)
+        earlier, digest = self._audit.find_consent(run), _digest(self._text)
+        news = consent.describe_news(text, names, earlier) if earlier else ""
+        covers = earlier.get("scheme") == digest and not news
+        text += consent.describe_names(text, names) + news
+        how = self._options.ask_consent(text, Earlier(covers, earlier.get("how")))
+        if not covers:
+            who = self._options.who
+            self._audit.add_consent(
+                who=who, how=how, run=run, scheme=digest, text=text, names=names
+            )
+        self._file.accepted = digest
+        self._file.write(self._run.path)
+        note("waiting for the other sites to describe their data")
 
     def _prepare(self, link: Link) -> Study:
         """Agrees on the study, and compiles it."""
@@ -264,16 +315,9 @@ class _Site:
         setup = SiteSetup(
             scheme, site, options.root, policies, bool(options.policies), note
         )
-
-        def ask_consent(preview: Preview) -> None:
-            text = describe_study(scheme, site, self._identity.address, preview)
-            text += describe_model(self._listing, "which this site has")
-            options.ask_consent(text, self._file.accepted == _digest(self._text))
-            self._file.accepted = _digest(self._text)
-            self._file.write(self._run.path)
-            note("waiting for the other sites to describe their data")
-
-        study = setup.open_study(link, ask_consent)
+        previews: list[Preview] = []
+        link = ConsentLink(link, lambda scan: self._agree(scheme, previews[-1], scan))
+        study = setup.open_study(link, previews.append)
         statistics = describe_statistics(scheme, study.session.data, has_digests=False)
         disclosures = list_disclosures(study, statistics)
         self._models = ModelStore(study, self._run, note, disclosures)

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from diamond.dsl.vocabulary import Policy
+from diamond.runtime.federation.audit import AuditLog
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.network.stream import estimate_sent_bytes
 from diamond.runtime.federation.protocol import QuotaError
@@ -64,10 +65,10 @@ class Meter:
 
 
 class MeteredLink:
-    """A `Link` that sends nothing without the consent of a `Meter`."""
+    """A `Link` that sends only what a `Meter` allows, and logs it first."""
 
-    def __init__(self, connection: Connection, meter: Meter) -> None:
-        self._connection, self._meter = connection, meter
+    def __init__(self, connection: Connection, meter: Meter, audit: AuditLog) -> None:
+        self._connection, self._meter, self._audit = connection, meter, audit
         self._earlier_bytes = meter.num_bytes
 
     @property
@@ -79,6 +80,7 @@ class MeteredLink:
         """Queues a message, or raises `QuotaError`."""
         so_far = max(self._meter.num_bytes, self.num_bytes)
         self._meter.reserve(so_far + estimate_sent_bytes(message))
+        self._audit.add_message(message)
         self._connection.send(message)
 
     def receive(self) -> Message:

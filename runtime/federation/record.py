@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.run_layout import MAX_TO_KEEP
+from diamond.runtime.storage.sites import VERSION, check_version
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 RECORD_FILE, MAX_RECORD_BYTES = "sites/record.json", 2**28
@@ -111,9 +112,9 @@ def read_site_file(run_dir: Path) -> SiteFile:
 
 def _write(run_dir: Path, name: str, state: Any) -> None:
     """Replaces the file `name` atomically, or raises `SetupError`."""
-    path = run_dir / name
+    path, content = run_dir / name, {"version": VERSION, **asdict(state)}
     with wrap_os_errors(f"{path} cannot be written"):
-        files.write_atomic(path.parent, path.name, json.dumps(asdict(state)).encode())
+        files.write_atomic(path.parent, path.name, json.dumps(content).encode())
 
 
 def _read(
@@ -125,7 +126,8 @@ def _read(
         SetupError: If the file is damaged. The message ends with `remedy`.
     """
     try:
-        return make(**parse_json(files.read_regular(run_dir, name, max_bytes)))
+        content = parse_json(files.read_regular(run_dir, name, max_bytes))
+        return make(**check_version(content, run_dir / name))
     except FileNotFoundError:
         return make()
     except (OSError, ValueError, TypeError) as error:

@@ -26,6 +26,7 @@ from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.reception import Reception
 from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.results import decode_result, encode_result
+from diamond.runtime.federation.roster import Roster
 from diamond.runtime.federation.study import Study, check_site_scheme, plan_study
 from diamond.runtime.federation.summaries import make_stand_in
 from diamond.runtime.federation.transport import SiteTransport
@@ -102,11 +103,13 @@ def serve_sites(
             scheme, record, run.path, options.plugins, num_to_start, progress.note
         )
         reception.model_folder, reception.listing = options.root / folder, listing
+        roster = Roster(reception, authority, run.path, min_sites)
+        stack.enter_context(roster.publishing())
         reception.hub = stack.enter_context(
             Hub(
                 authority,
                 options.listen,
-                check=reception.check,
+                check=roster.check,
                 timeout=options.timeout,
                 note=progress.note,
             )

@@ -1,6 +1,7 @@
 """Shows and logs a site's own training, as its messages pass."""
 
 import time
+from pathlib import Path
 from statistics import fmean
 
 from diamond.runtime.console.progress import Progress
@@ -8,6 +9,7 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.journal import choose_log_interval
 from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.islands.transports.interface import Link
+from diamond.runtime.storage.sites import write_presence
 from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, MetricsLog
 
 
@@ -15,9 +17,15 @@ class ProgressLink:
     """A `Link` that reports the rounds of a checked link to `progress` and `log`."""
 
     def __init__(
-        self, link: Link, study: Study, log: MetricsLog, progress: Progress
+        self,
+        link: Link,
+        study: Study,
+        log: MetricsLog,
+        progress: Progress,
+        run_dir: Path,
     ) -> None:
         self._link, self._study, self._log, self._progress = link, study, log, progress
+        self._run_dir = run_dir
         self._step: int | None = None
         self._losses: list[float] = []
         self._window_start = time.monotonic()
@@ -27,6 +35,7 @@ class ProgressLink:
         self._link.send(message)
         if message.kind == READY:
             self._step = None
+            write_presence(self._run_dir, is_waiting=True)
             self._progress.stop()
             self._progress.note("ready; waiting for the next round")
         elif message.kind == "done" and self._step is not None:
@@ -64,6 +73,7 @@ class ProgressLink:
         if message.kind == "train":
             step = message.header["step"]
             if self._step is None:
+                write_presence(self._run_dir)
                 self._log.rewind(step)
                 self._progress.start(step, max(step, self._study.num_steps))
                 self._losses, self._window_start = [], time.monotonic()

@@ -27,6 +27,7 @@ from diamond.runtime.storage.run_layout import (
     TRIAL_PREFIX,
     RunDirectory,
 )
+from diamond.runtime.storage.sites import read_presence, read_site_names
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.training.evaluations import should_stop_early
 from diamond.runtime.training.metrics import (
@@ -49,15 +50,18 @@ class MemberStatus:
 
     Attributes:
         rank: Its index along the axis, which for a site is the site's number.
-        state: `"awaited"` until it first trains, then `"present"` or `"lost"`.
+        state: `"awaited"` until it first trains, then `"present"` or `"lost"`. A site
+            is `"connected"` until it agrees, and present from then on.
         since_step: The step at which it got into that state.
         times_lost: How often it was lost.
+        name: What `invite` has called the site.
     """
 
     rank: int
     state: str = "awaited"
     since_step: int | None = None
     times_lost: int = 0
+    name: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +73,8 @@ class RunStatus:
         scheme: Name of the training configuration.
         state: `"training"`, `"finished"`, `"finished early"` (by early stopping),
             `"restarting"` (by `diamondc launch`, after a failure) or `"stopped"`. A
-            trial of a sweep may also be `"pruned"`, `"diverged"` or `"failed"`.
+            trial of a sweep may also be `"pruned"`, `"diverged"` or `"failed"`, and
+            `serve` and `join` may be `"waiting"`.
         step: Highest step that was logged or saved.
         steps: Planned length of the run.
         loss: Latest training loss. Also None if it was not finite.
@@ -122,6 +127,9 @@ def read_status(run_dir: Path) -> RunStatus:
             members = [MemberStatus(rank) for rank in range(num_ranks)]
             with contextlib.suppress(FileNotFoundError):
                 members, reported_step = _read_members(run_dir, num_ranks)
+    names = read_site_names(run_dir)
+    for member in members:
+        member.name = names.get(str(member.rank))
     loss_records = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     last_record = loss_records[-1] if loss_records else {}
     evaluations = extract_evaluations(records)
@@ -140,7 +148,7 @@ def read_status(run_dir: Path) -> RunStatus:
     if find_converged_step(records) == step:
         total_steps = step
     if owner:
-        state = "training"
+        state = _apply_presence(run_dir, members)
     elif is_saved and total_steps is not None and step >= total_steps:
         state = "finished"
     elif is_saved and stop_rule and should_stop_early(evaluations, stop_rule):
@@ -152,7 +160,7 @@ def read_status(run_dir: Path) -> RunStatus:
         state = "restarting" if supervisor else "stopped"
     step_seconds = _estimate_step_seconds(loss_records)
     seconds_left = None
-    if owner and total_steps and step_seconds:
+    if state == "training" and total_steps and step_seconds:
         seconds_left = step_seconds * (total_steps - step)
     return RunStatus(
         run=str(run_dir),
@@ -169,6 +177,22 @@ def read_status(run_dir: Path) -> RunStatus:
         process=owner,
         members=members,
     )
+
+
+def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
+    """Adds who is connected now to `members`, and returns the state of a live run."""
+    match read_presence(run_dir):
+        case {"is_waiting": True}:
+            return "waiting"
+        case {"has_agreed": dict(sites), "least": int(least)}:
+            num_training = 0
+            for member in members:
+                if (has_agreed := sites.get(str(member.rank))) is not None:
+                    num_training += member.state == "present"
+                    member.state = "present" if has_agreed else "connected"
+            if num_training < least:
+                return "waiting"
+    return "training"
 
 
 def _read_members(run_dir: Path, num_ranks: int) -> tuple[list[MemberStatus], int]:

@@ -33,12 +33,12 @@ class EventLog:
         [5]
     """
 
-    def __init__(self, run_dir: Path) -> None:
+    def __init__(self, run_dir: Path, file_name: str = EVENTS_FILE) -> None:
         is_torn = False
         with contextlib.suppress(FileNotFoundError):
-            is_torn = _prepare_to_append(run_dir)
+            is_torn = _prepare_to_append(run_dir, file_name)
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
-        descriptor = files.open_regular(run_dir, EVENTS_FILE, flags)
+        descriptor = files.open_regular(run_dir, file_name, flags)
         self._file = os.fdopen(descriptor, "a", encoding="utf-8")
         if is_torn:
             self._file.write("\n")
@@ -59,19 +59,25 @@ class EventLog:
         line = to_json_line({**stamp, "event": event, **fields})
         print(line, file=self._file, flush=flush)
 
+    def sync(self) -> None:
+        """Waits until the disk has the flushed events."""
+        files.sync(self._file.fileno())
 
-def _prepare_to_append(run_dir: Path) -> bool:
+
+def _prepare_to_append(run_dir: Path, file_name: str) -> bool:
     """Detaches the log from backups, and returns whether a crash tore its last line."""
-    with os.fdopen(files.open_regular(run_dir, EVENTS_FILE), "rb") as log:
+    with os.fdopen(files.open_regular(run_dir, file_name), "rb") as log:
         status = os.fstat(log.fileno())
         if status.st_nlink > 1:  # Appending would also change a hard-link backup.
-            with files.open_atomic(run_dir / EVENTS_FILE) as copy:
+            with files.open_atomic(run_dir / file_name) as copy:
                 shutil.copyfileobj(log, copy)
         log.seek(max(status.st_size - 1, 0))
         return log.read(1) not in (b"", b"\n")
 
 
-def iter_events(run_dir: Path, names: Sequence[str] = ()) -> Iterator[Event]:
+def iter_events(
+    run_dir: Path, names: Sequence[str] = (), file_name: str = EVENTS_FILE
+) -> Iterator[Event]:
     """Yields all events, or those in `names`, skipping lines that a crash has torn.
 
     Raises:
@@ -79,7 +85,7 @@ def iter_events(run_dir: Path, names: Sequence[str] = ()) -> Iterator[Event]:
     """
     # A long run logs millions of lines, and searching one is faster than parsing it.
     patterns = [f'"event": "{name}"'.encode() for name in names]
-    with os.fdopen(files.open_regular(run_dir, EVENTS_FILE), "rb") as lines:
+    with os.fdopen(files.open_regular(run_dir, file_name), "rb") as lines:
         for line in lines:
             if patterns and not any(pattern in line for pattern in patterns):
                 continue

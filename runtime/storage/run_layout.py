@@ -7,7 +7,9 @@ crash.json      cause of the last worker crash
 events.jsonl    changes to the set of hosts, or all that a coordinator saw and decided
 metrics.jsonl   training losses and evaluations
 sent.json       bytes sent in the last 24 hours, if the run has a daily quota
-site.json       at a site of a served run, its consent and its count of bytes
+site.json       at a site of a served run, its scheme's digest and its count of bytes
+audit.jsonl     there, who agreed to what, and all that has left
+presence.json   while `serve` or `join` runs, who is connected or waits
 inputs.json     preprocessing and pretrained-model files, for inference and export
 imported/       the files of a model that is a graph, without its weights
 checkpoints/    saved training states

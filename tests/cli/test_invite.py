@@ -1,5 +1,6 @@
 """`diamondc invite` and `diamondc revoke`."""
 
+import json
 import sys
 import time
 
@@ -58,3 +59,21 @@ def test_mistakes_are_named(call, tmp_path, monkeypatch, command):
     assert "this run has the sites 0 to 1" in fail(tmp_path, "--site", 2)
     monkeypatch.setitem(sys.modules, "cryptography", None)
     assert "pip install 'diamondc[sites]'" in fail(tmp_path, "--site", 0)
+
+
+def test_a_site_keeps_its_name_and_an_invitation_has_an_end(
+    call, tmp_path, monkeypatch
+):
+    serve(tmp_path)
+    monkeypatch.setattr(time, "time", lambda: 0)
+    assert (
+        "expires on 1970-01-15"
+        in call("invite", tmp_path, "--site=1", "--name=Oslo")[2]
+    )
+    serve(tmp_path)
+    assert "site 1 (Oslo)" in call("invite", tmp_path, "--site=1", "--expires=1")[2]
+    listing = json.loads((tmp_path / "sites/sites.json").read_text())
+    assert listing["sites"]["1"]["expires"] == 86_400
+    assert "site 1 is `Oslo`" in call("invite", tmp_path, "--site=0", "--name=oslo")[2]
+    assert "printable" in call("invite", tmp_path, "--site=0", "--name=a\nb")[2]
+    assert call("revoke", tmp_path, "--site=1")[1] == "revoked site 1 (Oslo)\n"

@@ -139,6 +139,17 @@ def find_proxy(target: Address) -> Proxy | None:
     )
 
 
+def describe_route(target: Address) -> str:
+    """Says which way a site goes to `target`, and why if that may surprise."""
+    if proxy := find_proxy(target):
+        return f"through the proxy {proxy.address} (https_proxy)"
+    proxies = urllib.request.getproxies_environment()
+    if "https" in proxies:
+        return "directly" if target.is_loopback else "directly, as it is in no_proxy"
+    unused = " or ".join(f"{x}_proxy" for x in ("http", "all", "grpc") if x in proxies)
+    return f"directly: only https_proxy counts, not {unused}" if unused else "directly"
+
+
 def _is_exempt(target: Address, no_proxy: str) -> bool:
     """Returns whether a domain, an address or a network in `no_proxy` has `target`."""
     for entry in no_proxy.lower().replace(",", " ").split():

@@ -1,8 +1,8 @@
 """The coordinator's keys and its list of sites, in `sites/` of the run directory.
 
     authority.key   the random seed of the run's two signing keys
-    sites.json      the scheme's name, the default address, and for each site its
-                    certificate and the digests of its invitations
+    sites.json      the scheme's name, the default address, and for each site its name,
+                    its certificate and the digests of its invitations
 
 `serve`, `invite` and `revoke` are separate processes. They change the list under a lock
 and replace it atomically, so nothing is cached and reading needs no lock.
@@ -13,6 +13,7 @@ import hashlib
 import hmac
 import json
 import secrets
+import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -34,10 +35,16 @@ from diamond.runtime.federation.network.invitation import (
     format_invitation,
 )
 from diamond.runtime.storage import files
+from diamond.runtime.storage.sites import (
+    LIST_FILE,
+    MAX_LIST_BYTES,
+    VERSION,
+    check_version,
+)
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
-KEY_FILE, LIST_FILE = "authority.key", "sites.json"
-MAX_LIST_BYTES = 2**26
+KEY_FILE = "authority.key"
+MAX_NAME_LENGTH = 40
 _SEED_BYTES = 32
 
 
@@ -52,6 +59,8 @@ class _Site:
     invited: str = ""  # the digest of the secret of its unused invitation
     used: str = ""  # that of the invitation which gave it `certificate`
     certificate: str = ""
+    expires: int = 0  # when the latest invitation does, in seconds since 1970
+    use: str = "spent"  # of `used`; see `mark_invitation`
 
 
 @dataclass(slots=True)
@@ -60,6 +69,7 @@ class _List:
     num_sites: int
     address: str
     sites: dict[int, _Site] = field(default_factory=dict)
+    names: dict[int, str] = field(default_factory=dict)
 
 
 class Authority:
@@ -72,7 +82,7 @@ class Authority:
         >>> run_dir = Path(tempfile.mkdtemp())
         >>> _ = Authority.create(run_dir, name="study", num_sites=2, address="a.org:70")
         >>> Authority.open(run_dir).invite(1)[:9]
-        'diamond1_'
+        'diamond2_'
     """
 
     def __init__(self, folder: Path) -> None:
@@ -106,8 +116,11 @@ class Authority:
                     seed = secrets.token_hex(_SEED_BYTES)
                     certificates.write_private(folder / KEY_FILE, seed.encode())
                 authority = cls(folder)
-                sites = {} if is_new else authority._read().sites
-                authority._write(_List(name, num_sites, str(default), sites))
+                listing = _List(name, num_sites, str(default))
+                if not is_new:
+                    former = authority._read()
+                    listing.sites, listing.names = former.sites, former.names
+                authority._write(listing)
         return authority
 
     @classmethod
@@ -132,10 +145,17 @@ class Authority:
             default = parse_address(listing.address)
             listing.address = str(default._replace(port=default.port or port))
 
-    def invite(self, site: int, address: str | None = None) -> str:
+    def invite(
+        self,
+        site: int,
+        address: str | None = None,
+        name: str | None = None,
+        expires: int = 0,
+    ) -> str:
         """Returns a new invitation, which replaces the site's unused one.
 
-        The site's present certificate stays valid until the invitation is used.
+        The site's present certificate stays valid until the invitation is used, which
+        must be before any time `expires`. Without `name`, the site keeps its own.
         """
         secret = secrets.token_bytes(SECRET_BYTES)
         with self._editing() as listing:
@@ -148,10 +168,26 @@ class Authority:
                     "of this machine as the site sees it, and the port"
                 )
             _check_index(site, listing)
-            listing.sites.setdefault(site, _Site()).invited = _digest(secret)
+            if name is not None:
+                listing.names[site] = _check_name(name.strip(), site, listing)
+            entry = listing.sites.setdefault(site, _Site())
+            entry.invited, entry.expires, entry.use = _digest(secret), expires, "spent"
         fingerprint = certificates.to_fingerprint(self._key.public_key())
         keys = fingerprint, self._enrolment_seed, secret
-        return format_invitation(Invitation(listing.name, site, str(target), *keys))
+        name = listing.names.get(site, "")
+        return format_invitation(
+            Invitation(listing.name, site, str(target), *keys, name)
+        )
+
+    def mark_invitation(self, site: int, use: str) -> None:
+        """Records what has become of the invitation that a site has enrolled with.
+
+        It is "held" by the site's key, until it is "spent" for good by consent. A site
+        that leaves before that has "returned" it, and another key may take it.
+        """
+        with self._editing() as listing:
+            if (entry := listing.sites.get(site)) and entry.use != "spent":
+                entry.use = use
 
     def revoke(self, site: int) -> bool:
         """Voids a site's certificate and invitation. Returns whether it had either."""
@@ -160,7 +196,7 @@ class Authority:
             return listing.sites.pop(site, None) is not None
 
     def enroll(self, secret: bytes, request: bytes) -> tuple[int, bytes]:
-        """Uses up an invitation, and returns its site and the site's certificate.
+        """Ties an invitation to a key, and returns its site and the certificate.
 
         Args:
             secret: The invitation's secret, which alone decides the site.
@@ -177,10 +213,6 @@ class Authority:
         digest, problem = _digest(secret), "has been replaced or revoked"
         with self._editing() as listing:
             for site, entry in listing.sites.items():
-                if entry.invited == digest and site < listing.num_sites:
-                    pem = certificates.sign(f"site {site}", key, AUTHORITY, self._key)
-                    listing.sites[site] = _Site(used=digest, certificate=pem.decode())
-                    return site, pem
                 if entry.used == digest:
                     if certificates.read_public_key(entry.certificate.encode()) == key:
                         return site, entry.certificate.encode()
@@ -188,6 +220,14 @@ class Authority:
                         "has been used already, and works only with the run directory "
                         "that has the site's key"
                     )
+                usable = entry.used if entry.use == "returned" else entry.invited
+                if usable == digest and 0 < entry.expires < time.time():
+                    problem = f"for site {site} has expired"
+                elif usable == digest and site < listing.num_sites:
+                    pem = certificates.sign(f"site {site}", key, AUTHORITY, self._key)
+                    entry.invited, entry.used, entry.use = "", digest, "held"
+                    entry.certificate = pem.decode()
+                    return site, pem
         raise RefusedError(f"this invitation {problem}; ask for a new one")
 
     def list_admitted(self) -> dict[bytes, int]:
@@ -224,19 +264,22 @@ class Authority:
     def _read(self) -> _List:
         with self._reading(LIST_FILE):
             data = files.read_regular(self._folder, LIST_FILE, MAX_LIST_BYTES)
-            fields = parse_json(data)
+            fields = check_version(parse_json(data), self._folder / LIST_FILE)
             listing = _List(
                 check_type(str, fields["name"]),
                 check_type(int, fields["num_sites"]),
                 check_type(str, fields["address"]),
             )
             for site, entry in check_type(dict, fields["sites"]).items():
-                texts = (check_type(str, entry[name]) for name in asdict(_Site()))
-                listing.sites[int(site)] = _Site(*texts)
+                listing.sites[int(site)] = _Site(**entry)
+                for key, value in entry.items():
+                    check_type(type(getattr(_Site(), key)), value)
+            for site, name in check_type(dict, fields.get("names", {})).items():
+                listing.names[int(site)] = check_type(str, name)
         return listing
 
     def _write(self, listing: _List) -> None:
-        text = json.dumps(asdict(listing), indent=2) + "\n"
+        text = json.dumps({"version": VERSION, **asdict(listing)}, indent=2) + "\n"
         certificates.write_private(self._folder / LIST_FILE, text.encode())
 
     @contextlib.contextmanager
@@ -259,6 +302,15 @@ def _check_index(site: int, listing: _List) -> None:
             f"there is no site {site}: this run has the sites 0 to "
             f"{listing.num_sites - 1}"
         )
+
+
+def _check_name(name: str, site: int, listing: _List) -> str:
+    if not (name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH):
+        raise SetupError(f"--name takes 1 to {MAX_NAME_LENGTH} printable characters")
+    for other, taken in listing.names.items():
+        if other != site and taken.casefold() == name.casefold():
+            raise SetupError(f"site {other} is `{taken}`: check --site, or rename one")
+    return name
 
 
 def _digest(secret: bytes) -> str:

@@ -4,6 +4,8 @@ gRPC reports every failure below HTTP/2 as `UNAVAILABLE`, so only the text tells
 apart. A text that is not recognized is passed on.
 """
 
+import contextlib
+import http.client
 import re
 
 from diamond.runtime.federation.network.addresses import Address, Proxy
@@ -14,6 +16,7 @@ from diamond.runtime.federation.network.errors import (
 )
 from diamond.runtime.federation.network.rpc import grpc
 
+PROBE_SECONDS = 5.0
 _CERTIFICATE = "certificate_verify_failed|bad_signature|peer name|hostname verification"
 _NAME = "errors resolving|(dns|name) resolution|address lookup|getaddrinfo"
 _TIMEOUT = "timed out|timeout|deadline exceeded"
@@ -53,10 +56,6 @@ _DIRECT_CAUSES = (
 )
 _PROXY_CAUSES = (
     (
-        "response code 407",
-        "the proxy wants a valid login; set https_proxy to http://USER:PASSWORD@{proxy}",
-    ),
-    (
         r"response code (?P<code>5\d\d)",
         "the proxy cannot reach it (HTTP {code}); check that `diamondc serve` is "
         "running and that its port is open",
@@ -94,6 +93,10 @@ def explain_failure(
         return UnreachableError(f"{coordinator} has too many callers; try again")
     if proxy:
         coordinator += f" through the proxy {proxy.address} (https_proxy)"
+        # The login cannot change, and repeating it may lock the account.
+        if "response code 407" in details:
+            advice = _advise_on_login(address, proxy)
+            return RefusedError(f"cannot reach {coordinator}: {advice}")
     if re.search(_CERTIFICATE, details.lower()):
         return RefusedError(
             f"the certificate of {coordinator} does not match the invitation's "
@@ -103,7 +106,29 @@ def explain_failure(
     cause = clean_text(details)
     for pattern, text in (*(_PROXY_CAUSES if proxy else ()), *_DIRECT_CAUSES):
         if match := re.search(pattern, details.lower()):
-            fields = {"proxy": proxy and proxy.address, **match.groupdict()}
-            cause = text.format(**address._asdict(), **fields)
+            cause = text.format(**address._asdict(), **match.groupdict())
             break
     return UnreachableError(f"cannot reach {coordinator}: {cause}")
+
+
+def _advise_on_login(address: Address, proxy: Proxy) -> str:
+    """Asks the proxy, without a password, which logins it takes. gRPC hides that."""
+    offers = ""
+    probe = http.client.HTTPConnection(*proxy.address, timeout=PROBE_SECONDS)
+    with (
+        contextlib.suppress(OSError, http.client.HTTPException),
+        contextlib.closing(probe),
+    ):
+        probe.request("CONNECT", str(address), headers={"Host": str(address)})
+        with probe.getresponse() as response:
+            offers = response.getheader("Proxy-Authenticate", "")
+    if offers and not re.search(r"(^|,)\s*basic\b", offers.lower()):
+        return (
+            f"the proxy offers only `{clean_text(offers)}`, and Diamond has only the "
+            f"login `Basic`; have it allow {address} without a login, or set "
+            "https_proxy to a relay on this machine that logs in for you"
+        )
+    return (
+        "the proxy wants a valid login; set https_proxy to "
+        f"http://USER:PASSWORD@{proxy.address}, and join again"
+    )

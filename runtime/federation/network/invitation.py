@@ -1,23 +1,28 @@
 """An invitation: one word with all that a site needs to find and trust a coordinator.
 
-diamond1_ and, in base 32, which survives a change of case and needs no quoting:
+diamond2_ and, in base 32, which survives a change of case and needs no quoting:
 33 bytes   the fingerprint: the coordinator's public key, compressed
 16 bytes   the seed of the run's enrolment key (see `certificates.py`)
 16 bytes   the secret that admits one site, once
-text       the site's index, the address and the scheme's name, with spaces between
+text       the site's index, the address and the scheme's name, with spaces between,
+           and on a second line any name of the site, which version 1 lacks
 4 bytes    a CRC-32, to notice a word that was cut or mistyped
 """
 
 import base64
 import contextlib
+import html
+import itertools
 import re
 import zlib
 from dataclasses import dataclass, field
 
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network.addresses import parse_address
+from diamond.runtime.federation.network.errors import clean_text
 
-PREFIX = "diamond1_"
+PREFIX = "diamond2_"
+MAX_LENGTH = 2000
 SECRET_BYTES = 16
 _FIELDS = re.compile(rb"(.{33})(.{16})(.{16})(\d{1,9}) (\S+) (.+)", re.DOTALL)
 
@@ -33,6 +38,7 @@ class Invitation:
         fingerprint: The public key that has signed the coordinator's certificate.
         enrolment_seed: Gives the key with which a new site passes the TLS handshake.
         secret: Proves to the coordinator that the site was invited.
+        site_name: What the coordinator calls the site, if anything.
     """
 
     name: str
@@ -41,51 +47,66 @@ class Invitation:
     fingerprint: bytes
     enrolment_seed: bytes = field(repr=False)
     secret: bytes = field(repr=False)
+    site_name: str = ""
 
 
 def format_invitation(invitation: Invitation) -> str:
     """Returns the word that `read_invitation` reads."""
     text = f"{invitation.site} {invitation.address} {_to_folder_name(invitation.name)}"
     data = invitation.fingerprint + invitation.enrolment_seed + invitation.secret
-    data += text.encode()
+    data += f"{text}\n{invitation.site_name}".rstrip().encode()
     data += zlib.crc32(data).to_bytes(4)
     return PREFIX + base64.b32encode(data).decode().rstrip("=").lower()
 
 
 def read_invitation(text: str) -> Invitation:
-    """Reads an invitation, ignoring the line breaks and quote marks of an e-mail.
+    """Reads the first invitation in a text, which an e-mail may have wrapped or quoted.
 
     Raises:
         SetupError: If it is none, or is incomplete. The message does not repeat it.
     """
-    word = re.sub(r"[\s>\"'`\u00ad\u200b]", "", text).lower()
-    if not word.startswith(PREFIX):
-        if re.match(r"diamond\d+_", word):
-            raise SetupError(
-                "this invitation is from another version of Diamond: install the "
-                "version that the coordinator has"
-            )
+    # Drops escapes of quoted-printable, breaks of HTML, and initials that mark a quote.
+    noise = r"=[0-9A-F]{2}|<w?br ?/?>|^[ >]*[A-Z]{1,3}> "
+    text = re.sub(noise, " ", html.unescape(text), flags=re.MULTILINE)
+    parts = re.findall(r"\w+", text.lower())
+    joined = "".join(parts)
+    if not (prefix := re.search(r"diamond(\d+)_", joined)):
         raise SetupError(
             f"this is not an invitation: expected the word that starts with `{PREFIX}`"
-            ", which `diamondc invite` prints at the coordinator"
+            ", which `diamondc invite` prints at the coordinator, or a file with it"
         )
-    body = word.removeprefix(PREFIX).rstrip(".")
-    with contextlib.suppress(ValueError, SetupError):
-        data = base64.b32decode(body + "=" * (-len(body) % 8), casefold=True)
-        match = _FIELDS.fullmatch(data[:-4])
-        if match and zlib.crc32(data[:-4]).to_bytes(4) == data[-4:]:
-            fingerprint, seed, secret, site, address, name = match.groups()
-            return Invitation(
-                _to_folder_name(name.decode()),
-                int(site),
-                str(parse_address(address.decode())),
-                fingerprint,
-                seed,
-                secret,
-            )
+    if prefix[1] not in ("1", "2"):
+        raise SetupError(
+            "this invitation is from another version of Diamond: install the "
+            "version that the coordinator has"
+        )
+    # Only the checksum tells where the invitation ends and the e-mail goes on.
+    body = joined[prefix.end() :][:MAX_LENGTH]
+    for end in itertools.accumulate(map(len, parts), initial=-prefix.end()):
+        with contextlib.suppress(ValueError, SetupError):
+            if 0 < end <= len(body):
+                return _decode(body[:end])
     raise SetupError(
         "this invitation is incomplete or mistyped: copy all of it, in quotes if it "
-        "spans several lines"
+        "spans several lines, or save the e-mail as text and name that file"
+    )
+
+
+def _decode(body: str) -> Invitation:
+    data = base64.b32decode(body + "=" * (-len(body) % 8), casefold=True)
+    match = _FIELDS.fullmatch(data[:-4])
+    if not match or zlib.crc32(data[:-4]).to_bytes(4) != data[-4:]:
+        raise ValueError
+    fingerprint, seed, secret, site, address, names = match.groups()
+    name, _, site_name = names.decode().partition("\n")
+    return Invitation(
+        _to_folder_name(name),
+        int(site),
+        str(parse_address(address.decode())),
+        fingerprint,
+        seed,
+        secret,
+        clean_text(site_name),
     )
 
 

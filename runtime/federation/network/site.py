@@ -4,9 +4,11 @@ A site only dials out. It keeps a key and a certificate for each invitation in `
 of its run directory, and the key never leaves it.
 """
 
+import contextlib
 import hashlib
+import os
 import queue
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -45,10 +47,10 @@ class Identity:
     key: bytes = field(repr=False)
 
 
-def enroll(invitation: str, directory: Path) -> Identity:
+def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identity:
     """Returns the identity that an invitation gives, and keeps it below `directory`.
 
-    Only the first successful call uses the network.
+    Only the first successful call needs the network. With `renews`, later ones try it.
 
     Raises:
         UnreachableError: If the coordinator cannot be reached now.
@@ -60,7 +62,7 @@ def enroll(invitation: str, directory: Path) -> Identity:
         root = certificates.make_root(certificates.AUTHORITY, invited.fingerprint)
     except ValueError:
         raise SetupError("this invitation has no valid fingerprint") from None
-    stem = hashlib.sha256(invited.fingerprint + invited.secret).hexdigest()[:16]
+    stem = _name_key(invited)
     unusable = f"{directory / certificates.KEYS_FOLDER} cannot hold this site's key"
     with wrap_os_errors(unusable):
         folder = certificates.make_keys_folder(directory)
@@ -70,10 +72,34 @@ def enroll(invitation: str, directory: Path) -> Identity:
         pem = path.exists() and files.read_regular(folder, path.name, MAX_PEM_BYTES)
     if not pem or not _is_certificate_of(key, pem):
         pem = _request_certificate(invited, root, key)
-        with wrap_os_errors(unusable):
-            certificates.write_private(path, pem)
+    elif renews:
+        with contextlib.suppress(ConnectionError):
+            pem = _request_certificate(invited, root, key)
+    with wrap_os_errors(unusable):
+        certificates.write_private(path, pem)
     key_pem = certificates.encode_key(key)
     return Identity(invited.site, invited.address, root, pem, key_pem)
+
+
+def copy_key(invitation: str, sources: Iterable[Path], directory: Path) -> Path | None:
+    """Gives `directory` an invitation's key if it lacks it, and returns its source."""
+    name = f"{_name_key(read_invitation(invitation))}.key"
+    for source in (directory, *sources):
+        with contextlib.suppress(OSError):
+            key = files.read_regular(
+                source / certificates.KEYS_FOLDER, name, MAX_PEM_BYTES
+            )
+            if source == directory:
+                break
+            certificates.write_private(
+                certificates.make_keys_folder(directory) / name, key
+            )
+            return source
+    return None
+
+
+def _name_key(invited: Invitation) -> str:
+    return hashlib.sha256(invited.fingerprint + invited.secret).hexdigest()[:16]
 
 
 def _load_or_generate_key(path: Path) -> certificates.PrivateKey:
@@ -122,7 +148,7 @@ def _request_certificate(
 
 
 class _Line:
-    """A gRPC channel for one call. A new one for each attempt has no backoff."""
+    """A gRPC channel for one call. The caller decides when to try again."""
 
     def __init__(self, identity: Identity, timeout: float) -> None:
         self._address = parse_address(identity.address)
@@ -136,6 +162,8 @@ class _Line:
             ("grpc.enable_http_proxy", int(proxy is not None)),
         ]
         if proxy:
+            # gRPC would let this variable, or else `no_proxy`, overrule the choice.
+            os.environ["no_grpc_proxy"] = ""  # noqa: SIM112
             options.append(("grpc.http_proxy", f"http://{proxy.address}"))
         if proxy and proxy.authorization:
             header = f"Proxy-Authorization:{proxy.authorization}"

@@ -21,6 +21,7 @@ from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.training.session import open_session
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.sent import read_json
 from tests.helpers.studies import MLP, Consortium, kill, write_scheme
 
 SHADES = {"benign": 10, "cyst": 120, "malignant": 240}
@@ -272,7 +273,7 @@ def test_served_sites_resume_to_the_simulated_model(root, data, monkeypatch):
     text = write(data, train="precision = fp64; checkpoint = 2", steps=8)
     study, sent, send = Consortium(root, text, monkeypatch), [], join.MeteredLink.send
     monkeypatch.setattr(
-        join.MeteredLink, "send", lambda s, m: sent.append(m.header) or send(s, m)
+        join.MeteredLink, "send", lambda s, m: sent.append(read_json(m)) or send(s, m)
     )
     for site in range(2):
         write_site(root / "all", site)

@@ -13,6 +13,7 @@ from diamond.runtime.federation.expectations import Expectations
 from diamond.runtime.federation.model_transfer import fetch_model, has_model
 from diamond.runtime.federation.protocol import PolicyError
 from tests.helpers.imported import write_model
+from tests.helpers.sent import read_json
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 
 MODEL = 'imported { folder = "base" }'
@@ -30,7 +31,9 @@ def listing(tmp_path, monkeypatch):
 def sent(monkeypatch):
     headers, send = [], join.MeteredLink.send
     monkeypatch.setattr(
-        join.MeteredLink, "send", lambda s, m: headers.append(m.header) or send(s, m)
+        join.MeteredLink,
+        "send",
+        lambda s, m: headers.append(read_json(m)) or send(s, m),
     )
     return headers
 

@@ -22,6 +22,7 @@ from diamond.runtime.federation.protocol import QuotaError
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.islands.rounds import coordinator
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.sent import read_json
 from tests.helpers.studies import (
     PATIENCE,
     Consortium,
@@ -73,7 +74,7 @@ def test_two_sites_train_the_simulated_model_and_send_no_more(consortium, monkey
     kinds = [message.kind for message in sent if message.arrays]
     assert kinds.count("model") == 1
     assert len(set(kinds)) == 2
-    headers = json.dumps([message.header for message in sent])
+    headers = json.dumps([*map(read_json, sent)])
     assert "ward" in headers
     assert not any(text in headers for text in ('"name"', "p0x", "p1x", ".csv"))
     assert all("`age`, `dose`" in text for text in study.shown)

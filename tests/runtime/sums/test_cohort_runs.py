@@ -17,6 +17,7 @@ from diamond.runtime.training.session import open_session
 from tests.helpers.cohorts import Tables, make_factor
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import train
+from tests.helpers.sent import read_json
 from tests.helpers.studies import Consortium
 from tests.helpers.sums import fit
 
@@ -104,7 +105,9 @@ def test_served_sites_agree_on_a_cohort(tables, tmp_path, monkeypatch):
         join.MeteredLink.send,
     )
     monkeypatch.setattr(
-        join.MeteredLink, "send", lambda link, m: sent.append(m.header) or send(link, m)
+        join.MeteredLink,
+        "send",
+        lambda link, m: sent.append(read_json(m)) or send(link, m),
     )
     study.train(Policy(rows=5))
     assert "secret" not in str(sent)

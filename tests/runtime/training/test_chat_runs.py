@@ -22,6 +22,7 @@ from diamond.runtime.weights.pretrained_files import decode_files
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.model_folders import WORDS, make_tokenizer, write_folder
+from tests.helpers.sent import read_json
 from tests.helpers.studies import Consortium, write_scheme
 
 pytestmark = pytest.mark.slow
@@ -112,7 +113,7 @@ def test_served_sites_send_neither_chats_nor_a_tokenizer(tmp_path, monkeypatch):
         (tmp_path / folder / "own.jinja").write_text(TEMPLATE)
     sent, send = [], join.MeteredLink.send
     monkeypatch.setattr(
-        join.MeteredLink, "send", lambda s, m: sent.append(m.header) or send(s, m)
+        join.MeteredLink, "send", lambda s, m: sent.append(read_json(m)) or send(s, m)
     )
     study.assert_equal_to_simulation(study.train())
     assert not any(word in json.dumps(sent) for word in ("rose", "<end>", ".jsonl"))

@@ -6,7 +6,9 @@ import json
 import re
 import socket
 import stat
+import textwrap
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -42,7 +44,7 @@ def assert_refused(run, identity, match, error=RefusedError):
 
 def test_an_invitation_is_one_short_word_that_survives_an_email(tmp_path):
     word = create(tmp_path).invite(2)
-    assert re.fullmatch(r"diamond1_[a-z2-7]{100,160}", word)
+    assert re.fullmatch(r"diamond2_[a-z2-7]{100,160}", word)
     invited = read_invitation(word)
     assert (invited.name, invited.site, invited.address) == (
         "study",
@@ -64,7 +66,7 @@ def test_a_damaged_invitation_is_named_as_such(tmp_path):
     with pytest.raises(SetupError, match="not an invitation"):
         read_invitation("study.diamond")
     with pytest.raises(SetupError, match="another version"):
-        read_invitation(word.replace("diamond1", "diamond2"))
+        read_invitation(word.replace("diamond2", "diamond3"))
 
 
 @pytest.mark.parametrize(
@@ -263,3 +265,34 @@ def test_enrolments_beyond_the_limit_are_put_off(run):
     run.enroll(0)
     with pytest.raises(UnreachableError, match="too many callers"):
         run.enroll(1)
+
+
+@pytest.mark.parametrize(
+    "gap", ["=\r\n", "=20\n> > ", "\n| ", "\nAB> ", "<br>&gt; ", "-\n"]
+)
+def test_an_invitation_is_found_in_a_whole_email(tmp_path, gap):
+    word = create(tmp_path).invite(2, name="Troms\u00f8 2")
+    mail = f"Run \u201cdiamondc join {gap.join(textwrap.wrap(word, 7))}\u201d today"
+    assert read_invitation(mail) == read_invitation(word)
+    assert read_invitation(mail).site_name == "Troms\u00f8 2"
+
+
+def test_an_invitation_expires_and_its_key_does_not(run, monkeypatch):
+    unused, used = (run.authority.invite(index, expires=2**33) for index in range(2))
+    identity = enroll(used, run.folder / "site")
+    run.authority.mark_invitation(1, "returned")
+    monkeypatch.setattr(
+        f"{Authority.__module__}.time", SimpleNamespace(time=lambda: 2**33 + 1)
+    )
+    for word in (unused, used):
+        with pytest.raises(RefusedError, match="has expired; ask for a new one"):
+            enroll(word, run.folder / "late")
+    assert enroll(used, run.folder / "site", renews=True).key == identity.key
+
+
+def test_a_replaced_invitation_cannot_be_handed_back(run):
+    enroll(word := run.authority.invite(0), run.folder / "site")
+    run.authority.invite(0)
+    run.authority.mark_invitation(0, "returned")
+    with pytest.raises(RefusedError, match="used already"):
+        enroll(word, run.folder / "other")

@@ -13,6 +13,8 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import site
 from diamond.runtime.federation.network.addresses import (
     Address,
+    Proxy,
+    describe_route,
     find_proxy,
     parse_address,
 )
@@ -85,7 +87,6 @@ def test_a_proxy_with_a_login_is_used(run, monkeypatch, variable):
 @pytest.mark.parametrize(
     ("status", "cause"),
     [
-        (407, "the proxy wants a valid login"),
         (403, r"the proxy refuses \(HTTP 403\); have it allow port 443"),
         (502, r"the proxy cannot reach it \(HTTP 502\)"),
     ],
@@ -102,6 +103,51 @@ def test_a_proxy_that_refuses_is_named(run, monkeypatch, status, cause):
             run.enroll(0, FAR)
     assert f"through the proxy {address} (https_proxy)" in str(caught.value)
     assert "hidden" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("offers", "cause"),
+    [
+        ((), "wants a valid login"),
+        (("NTLM", 'Basic realm="a"'), "wants a valid login"),
+        (("Negotiate", "NTLM"), "offers only `Negotiate, NTLM`"),
+    ],
+)
+def test_a_rejected_login_is_final(run, monkeypatch, offers, cause):
+    requests = []
+
+    def proxy(client):
+        requests.append(read_request(client))
+        headers = "".join(f"Proxy-Authenticate: {offer}\r\n" for offer in offers)
+        client.sendall(f"HTTP/1.1 407 No\r\n{headers}\r\n".encode())
+        stay_silent(client)
+
+    with listening(proxy) as address:
+        monkeypatch.setenv("https_proxy", f"http://ann:hidden@{address}")
+        with pytest.raises(RefusedError, match=cause) as caught:
+            run.enroll(0, FAR)
+    assert f"through the proxy {address} (https_proxy)" in str(caught.value)
+    assert "hidden" not in str(caught.value)
+    assert "".join(requests).count("Proxy-Authorization") == 1
+
+
+def test_grpc_does_not_overrule_the_proxy(run, monkeypatch):
+    proxy = Proxy(Address("127.0.0.1", find_closed_port()), None)
+    monkeypatch.setattr(site, "find_proxy", lambda _: proxy)
+    monkeypatch.setenv("no_grpc_proxy", "127.0.0.1")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with pytest.raises(UnreachableError, match="the proxy cannot be reached"):
+        run.enroll(0)
+
+
+def test_the_route_is_told(monkeypatch):
+    for variable, value, route in (
+        ("all_proxy", "p.test:1", "directly: only https_proxy counts, not all_proxy"),
+        ("https_proxy", "a:b@p.test:1", "through the proxy p.test:1 (https_proxy)"),
+        ("no_proxy", "test", "directly, as it is in no_proxy"),
+    ):
+        monkeypatch.setenv(variable, value)
+        assert describe_route(parse_address(FAR)) == route
 
 
 def test_a_proxy_that_is_down_or_of_another_kind_is_named(run, monkeypatch):

@@ -1,0 +1,276 @@
+"""What a site agrees to, what its log says, and what its mistakes cost."""
+
+import contextlib
+import hashlib
+import json
+import signal
+import sys
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from tokenizers import Tokenizer, models, pre_tokenizers
+
+from diamond.dsl.vocabulary import Policy
+from diamond.runtime.cli import join as join_command
+from diamond.runtime.failures import InvalidSchemeError, RunError, SetupError
+from diamond.runtime.federation import join
+from diamond.runtime.federation.audit import AuditLog, summarize_audit
+from diamond.runtime.federation.consent import describe_news, list_names
+from diamond.runtime.federation.meter import Meter, MeteredLink
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.errors import RefusedError
+from diamond.runtime.federation.protocol import DeclinedError
+from diamond.runtime.federation.record import SiteFile, read_site_file
+from diamond.runtime.inference.sample import sample_text
+from diamond.runtime.islands import messages
+from diamond.runtime.islands.messages import Message, encode_message
+from diamond.runtime.monitoring.status import read_status
+from diamond.runtime.storage.event_log import EventLog
+from diamond.runtime.storage.sites import name_sites
+from tests.helpers.hubs import serving
+from tests.helpers.studies import (
+    PATIENCE,
+    TABLE,
+    Consortium,
+    KilledError,
+    kill,
+    write_scheme,
+)
+
+LOCAL = "consistency = local(every = 2)"
+
+
+def converse(study, script):
+    """Serves until `script` has returned."""
+    future = study.start(lambda: [script(), kill()])
+    with pytest.raises(KilledError):
+        study.serve()
+    assert future.done()
+    study._futures.clear()
+
+
+def test_the_log_has_a_message_before_it_leaves(tmp_path, call, monkeypatch):
+    log, seen = tmp_path / "audit.jsonl", []
+    message = Message({"kind": "piece"}, [np.arange(9)])
+    data = b"".join(encode_message(message))
+    connection = SimpleNamespace(
+        num_sent_bytes=0, send=lambda _: seen.append(log.read_text())
+    )
+
+    def send():
+        with contextlib.ExitStack() as stack:
+            audit = AuditLog(tmp_path, "a.example:70", stack)
+            MeteredLink(connection, Meter(SiteFile(), tmp_path), audit).send(message)
+
+    assert "run directory of a `join`" in call("audit", tmp_path)[2]
+    send()
+    assert json.loads(seen[0])["sha256"] == hashlib.sha256(data).hexdigest()
+    log.write_text(torn := seen[0] + seen[0][:30])
+    send()
+    assert seen[1].startswith(torn)
+    summary = json.loads(call("audit", tmp_path, "--format=json")[1])
+    assert summary["sent"]["piece"]["bytes"] == 2 * len(data)
+    assert "1 line cannot be read" in call("audit", tmp_path)[1]
+    monkeypatch.setattr(EventLog, "write", lambda *_: tmp_path.write_text(""))
+    with pytest.raises(RunError, match="nothing may leave"):
+        send()
+    assert len(seen) == 2
+
+
+def test_a_class_of_images_is_news():
+    consent = {"names": list_names([["a", "b", "c"], ["cyst", "mole"]], {})}
+    assert not describe_news("", list_names([["a", "b", "c"], ["mole"]], {}), consent)
+    names = list_names([["a", "b", "c"], ["mole", "w\x1bart"]], {})
+    assert describe_news("", names, consent).endswith(r"new classes: `w\x1bart`")
+
+
+def test_a_service_does_not_widen_a_persons_consent(monkeypatch):
+    monkeypatch.setattr(sys, "stdin", None)
+    assert join_command._ask(join_command._ask(None)) == "unattended"
+    with pytest.raises(DeclinedError, match="in a terminal, or with --yes"):
+        join_command._ask(join_command.ASKED)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("classes", [("no", "yes"), ("no", "no")])
+def test_growth_asks_again(tmp_path, monkeypatch, call, classes):
+    data = TABLE.replace("inputs = [age, dose]; ", "")
+    study = Consortium(tmp_path, write_scheme(LOCAL, data=data), monkeypatch)
+    monkeypatch.setattr(
+        study.sites[0], "note", lambda text: "waiting" in text and kill()
+    )
+
+    def ask(*, rows=420, last="x", column="dose", classes=classes, agrees=False):
+        """Returns what is shown, or None if earlier consent covers the file."""
+        wards, shown = [*"abcdefghijklmn", last], []
+        lines = [f"{i},{i % 7},{wards[i % 15]},{classes[i % 2]}" for i in range(rows)]
+        text = "\n".join([f"age,{column},ward,sick", *lines])
+        (tmp_path / "site0/site0.csv").write_text(text)
+
+        def answer(text, earlier):
+            shown.append(None if earlier.covers else text)
+            return "by test" if agrees else kill()
+
+        with pytest.raises(KilledError):
+            study.join(0, ask_consent=answer, who="Ann")
+        return shown[0]
+
+    def script():
+        assert "`x`" in ask(agrees=True)
+        assert ask(rows=450, agrees=True) is None
+        assert "new columns of numbers: `viral_load`" in ask(column="viral_load")
+        assert "new classes: `dead`" in ask(classes=("no", "dead"))
+        for agrees in (False, True):  # The short list ends before this name.
+            assert ask(last="y", agrees=agrees).endswith("new values of `ward`: `y`")
+        assert ask(last="y") is None
+
+    converse(study, script)
+    assert call("audit", study.site_dir(0))[1].count("Ann agreed (by test)") == 2
+
+
+@pytest.mark.slow
+def test_a_tokenizer_is_listed_counted_and_delivered(tmp_path, monkeypatch):
+    model = "transformer { context = 4; width = 8; layers = 1; heads = 1 }"
+    data = 'text { files = "a.txt"; tokenizer = "t.json"; batch = 4 }'
+    text = write_scheme("", model=model, data=data, steps=2)
+    study = Consortium(tmp_path, text, monkeypatch)
+    monkeypatch.setattr(messages, "MAX_HEADER_BYTES", 2**20)
+    tokenizer = Tokenizer(models.WordLevel({"a": 0, "b": 1, "x" * 2**21: 2}, "a"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    for site in range(2):
+        tokenizer.save(str(tmp_path / f"site{site}/t.json"))
+        (tmp_path / f"site{site}/a.txt").write_text("a b " * 400)
+
+    def script():
+        with pytest.raises(InvalidSchemeError, match=r"no room.*whole tokenizer"):
+            study.join(0, Policy(bytes=10**6))
+
+    converse(study, script)
+    study.train_again()
+    assert ["the whole tokenizer: 2" in text for text in study.shown] == [True, True]
+    assert "".join(sample_text(study.run_dir, "a b", 1)).startswith("a b")
+    logs = [summarize_audit(study.site_dir(x)) for x in range(2)]
+    [sent] = [log["sent"]["model"] for log in logs if "model" in log["sent"]]
+    assert sent["bytes"] > 2**21
+
+
+@pytest.mark.slow
+def test_mistakes_do_not_spend_an_invitation(tmp_path, monkeypatch):
+    study = Consortium(tmp_path, write_scheme(LOCAL), monkeypatch)
+    send = MeteredLink.send
+    monkeypatch.setattr(
+        MeteredLink, "send", lambda s, m: send(s, m) or (m.kind == "scan" and kill())
+    )
+
+    def attend(folder, error=KilledError, match=None, **options):
+        study.site_dir = lambda _: tmp_path / folder
+        with pytest.raises(error, match=match):
+            study.join(0, **options)
+
+    def first():
+        attend("site0/run", ask_consent=lambda *_: kill())
+        attend("wrong/run", RunError, "site0.csv")
+        attend("site0/run")
+        attend("wrong/run", RefusedError, "used already")
+        attend("site0/other")
+        sent = [read_site_file(tmp_path / "site0" / x).bytes for x in ("run", "other")]
+        assert sent[0] < sent[1]
+
+    def second():
+        attend("site0/run", SetupError, "has another run")
+        attend("all/run")
+
+    converse(study, first)
+    study.run_dir, study.invitations = tmp_path / "again", {}
+    study.coordinator.notes.clear()
+    converse(study, second)
+
+
+@pytest.mark.slow
+def test_status_tells_who_is_missing(tmp_path, monkeypatch, call):
+    study, states = Consortium(tmp_path, write_scheme(LOCAL), monkeypatch), []
+
+    def look():
+        states.append(
+            [read_status(x).state for x in (study.run_dir, study.site_dir(0))]
+        )
+
+    def come_late():
+        study.coordinator.wait_for("waiting for site 1")
+        study.invitations[1] = Authority.open(study.run_dir).invite(1, name="Oslo")
+        look()
+        line = "1 of 2 members are present; 1 (Oslo) is awaited"
+        assert line in call("status", study.run_dir)[1]
+        study.join(1)
+
+    study.coordinator.at[8] = look
+    futures = [*study.start_sites(sites=[0]), study.start(come_late)]
+    study.serve()
+    for future in futures:
+        future.result(PATIENCE)
+    look()
+    assert states == [[state] * 2 for state in ("waiting", "training", "finished")]
+
+
+def test_pauses_grow_and_vary(tmp_path, monkeypatch, call):
+    with serving(tmp_path) as served:
+        word = served.authority.invite(0, name="Oslo")
+        join.enroll(word, tmp_path / "site")
+    (tmp_path / "site/run.json").write_text("{}")
+    (tmp_path / "mail.txt").write_text(f"Hello,\n> {word[:70]}\n> {word[70:]}\nAnn")
+    pauses = []
+
+    def sleep(seconds):
+        pauses.append(seconds)
+        if len(pauses) == 8:
+            raise SetupError("enough")
+
+    monkeypatch.setattr(join, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    for arguments in ([tmp_path / "mail.txt"], [word[:70], word[70:]]):
+        pauses.clear()
+        assert "for Oslo" in call("join", *arguments, "--out", tmp_path / "site")[2]
+        assert pauses == pytest.approx([2, 3.2, 5.1, 8.2, 13.1, 20, 20, 20], rel=0.21)
+        assert len(set(pauses)) == 8
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "step 1: site 1 (Oslo) was lost",
+        "waiting for site 0, 1 (Oslo), or Ctrl-C",
+        "worst site, 1 (Oslo): loss 1",
+        "at site 10, 1 row of site1.csv",
+        "    site 1  site 1\n  site 1 (Oslo) has other units",
+    ],
+)
+def test_only_sites_get_names(tmp_path, text):
+    authority = Authority.create(tmp_path, name="a", num_sites=2, address="a.example:7")
+    authority.invite(1, name="Oslo")
+    assert name_sites(text.replace(" (Oslo)", ""), tmp_path) == text
+
+
+def test_serve_names_sites_in_notes_and_errors(tmp_path, monkeypatch, call):
+    def serve_sites(scheme, options, progress):
+        authority = Authority.create(
+            tmp_path, name="a", num_sites=2, address="a.example:7"
+        )
+        authority.invite(1, name="Oslo")
+        progress.note("site 1 is ready")
+        raise SetupError("site 1 differs")
+
+    monkeypatch.setattr("diamond.runtime.federation.serve.serve_sites", serve_sites)
+    (scheme := tmp_path / "a.diamond").write_text(write_scheme(LOCAL))
+    _, _, err = call("serve", scheme, "--listen=127.0.0.1:0", "--out", tmp_path)
+    assert err.count("site 1 (Oslo)") == 2
+
+
+def test_files_have_a_version_and_a_later_one_is_refused(tmp_path):
+    SiteFile().write(tmp_path)
+    Authority.create(tmp_path, name="a", num_sites=2, address="a.example:7")
+    for path in (tmp_path / "site.json", tmp_path / "sites/sites.json"):
+        path.write_text(path.read_text().replace('"version": 2', '"version": 3'))
+    for read in (read_site_file, lambda path: Authority.open(path).num_sites):
+        with pytest.raises(SetupError, match="later version"):
+            read(tmp_path)
