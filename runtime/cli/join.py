@@ -23,6 +23,7 @@ from diamond.runtime.cli.scheme import (
     key_by_ledger,
     load_policy,
 )
+from diamond.runtime.cli.site_data import site_data
 from diamond.runtime.failures import RunInterruptedError, SetupError
 from diamond.runtime.system.stop_signals import list_stop_signals
 
@@ -39,6 +40,7 @@ ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
 @click.argument("invitation")
 @click.argument("rest", nargs=-1, metavar="")  # of an invitation that was wrapped
 @options.policy
+@site_data
 @options.out
 @click.option(
     "--yes",

@@ -37,7 +37,7 @@ def rehearse_site(
     parts = (
         describe_study(scheme, site, "the scheme", (data, study)),
         reading,
-        *values,
+        *values[:1],  # Warnings follow, which need a second site to be true.
         "this site's data fits the scheme, and nothing was sent",
     )
     return "\n\n".join(filter(None, parts))

@@ -122,11 +122,14 @@ def test_the_commands_of_the_page(tmp_path, monkeypatch, pooled, call):
     own = "--site-data site1.diamond"
     command("check site1.diamond")
     explain = f"explain study.diamond --site 1 {own} --policy policy.diamond"
-    assert re.search("what leaves this site.*sex +female, male", command(explain), re.S)
+    shown = command(explain)
+    assert re.search("what leaves this site.*sex +female, male", shown, re.S)
+    assert "warning" not in shown
     Path("policy.diamond").write_text("policy { rows = 50 }")
     assert "fewer than 50" in command(explain, 3)
     assert "add --site N" in command(f"explain study.diamond {own}", 2)
     assert "a file for each site" in command(f"run study.diamond {own}", 2)
+    assert "one `site` block" in command("join word --site-data policy.diamond", 1)
 
     write_own(tmp_path, 0), write_own(tmp_path, 2)
     command(run := "run study.diamond --site-data site{site}.diamond")
