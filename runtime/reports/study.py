@@ -14,8 +14,8 @@ from diamond.runtime.reports.sections import (
     format_records,
 )
 from diamond.runtime.sums.contract import Records
+from diamond.runtime.sums.regression_tables import INTERCEPT
 
-INTERCEPT = "(intercept)"
 MAX_TIMES = 8  # of a survival curve, in its table and under its picture
 REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
@@ -45,7 +45,7 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
             rows = [row | {"group": _name_group(row["group"])} for row in records]
             table = format_records(rows, "not reached")
             yield Section("Median survival, with its 95% CI", table)
-        elif name not in ("covariance", "warnings"):
+        elif name not in ("covariance", "references", "warnings"):
             title = "Log-rank test" if name == "log_rank" else name.capitalize()
             yield Section(title, format_records(list(map(_spell_statistic, records))))
     if notes:
@@ -91,7 +91,7 @@ def _describe_cohort(records: Records) -> Section:
     for row in records:
         label, cell = "rows, n", format_cell(row["rows"])
         if row["level"] is not None:
-            label = f"{row['column']}: {row['level']}, n (%)"
+            label = ": ".join(filter(None, [row["column"], row["level"]])) + ", n (%)"
             cell += "" if row["share"] is None else f" ({100 * row['share']:.1f})"
         elif row["column"] is not None:
             label, deviation = f"{row['column']}, mean (SD)", row["standard_deviation"]
@@ -138,8 +138,7 @@ def _describe_coefficients(
     ratio = next((key for key in rows[0] if key.endswith("_ratio")), None)
     keys = ["coefficient", "lower", "upper"]
     keys = [ratio, "ratio_lower", "ratio_upper"] if ratio else keys
-    categories = findings.columns.categories.items()
-    references = {f"{name}={levels[0]}" for name, levels in categories if levels}
+    references = {row["column"] for row in findings.tables.get("references", [])}
     has_errors = any(row.get("standard_error") for row in rows)
     heading = (ratio or "estimate").replace("_", " ") + " (95% CI)" * has_errors
     table, estimates = [["column", "coefficient", "standard error", heading, "p"]], []

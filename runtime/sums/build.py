@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.sums import (
     Linear,
     Logistic,
     Poisson,
+    Regression,
     get_also,
     get_terms,
 )
@@ -119,11 +120,10 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
     model, tolerance = scheme.model, scheme.train.tolerance
     if not isinstance(model, PluginSums):
         main = _make_built_in(model, columns, tolerance)
-        others = {
-            term_name(part): _make_built_in(part, columns, tolerance)
-            for part in get_also(model)
-        }
-        return join_sums(main, others) if others else main
+        for part in get_also(model):
+            other = _make_built_in(part, columns, tolerance)
+            main = join_sums(main, term_name(part), other)
+        return main
     algorithm = model.make_sums(columns)
     if not isinstance(algorithm, Sums):
         raise ValueError("a model that takes `columns` must return `diamond.sums(...)`")
@@ -144,7 +144,8 @@ def make_passes(scheme: Scheme, data: Dataset, note: LogFn) -> tuple[Scheme, Pas
         raise ValueError("`logistic` needs targets that are the indices of classes")
     num_devices = math.prod(axis.size for axis in scheme.mesh)
     model, seed = make_sums(scheme, columns), scheme.train.seed
-    passes = Passes(model, columns, data, num_devices, seed)
+    takes_views = isinstance(scheme.model, Regression)
+    passes = Passes(model, columns, data, num_devices, seed, takes_views)
     if model.measure is None and count_held_out(data):
         note("warning: the model has no `measure`, so `held_out` rows go unused")
     steps = min(scheme.train.steps, model.max_passes or scheme.train.steps)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from diamond.dsl.vocabulary.regime import has_clusters
 from diamond.dsl.vocabulary.sums import (
     Components,
     Describe,
@@ -21,7 +22,7 @@ from diamond.dsl.vocabulary.sums import (
     get_terms,
 )
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import EVENT
+from diamond.runtime.data.dataset import CLUSTER, EVENT
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 from diamond.runtime.sums.contract import Columns, StudyRows
@@ -31,6 +32,7 @@ from diamond.runtime.sums.rows import list_blocks, make_rows
 
 ROWS_PER_UNKNOWN = 3  # DataSHIELD's rule. With fewer, a model nearly repeats its rows.
 MAX_NAMED_CELLS = 4
+MAX_VALUES = 100
 CHUNK_ROWS = 4096
 
 
@@ -40,6 +42,7 @@ class _Side(NamedTuple):
     variables: Sequence[Variable]
     interactions: Sequence[Sequence[Variable]] = ()
     has_outcome: bool = True
+    power: int = 1  # 2 if the squares of the numbers are summed too
 
 
 def check_cells(
@@ -59,6 +62,11 @@ def check_cells(
                 f"a policy requires {ROWS_PER_UNKNOWN} for each: use fewer columns, "
                 f"levels or terms, {way_out} to 1"
             )
+    if has_clusters(model) and table.count_clusters() < min_rows:
+        raise DataError(
+            f"site {site} has fewer than the {min_rows:,} groups that a policy needs "
+            f"behind a sum: use a finer `group` or `errors = robust`, {way_out}"
+        )
     for left, right in _iter_crossed(model, columns):
         if cells := table.list_small_cells(left, right, min_rows):
             rest = len(cells) - MAX_NAMED_CELLS
@@ -82,12 +90,14 @@ def _iter_crossed(model: object, columns: Columns) -> Iterator[tuple[_Side, _Sid
         design = Design(get_terms(model), columns)
         side = _Side([*design.variables.values()], design.interactions)
         yield side, side
+        yield _Side([], has_outcome=False), _Side(side.variables, power=2)
     for part in (model, *get_also(model)):
         if isinstance(part, Describe | KaplanMeier):
             plain = Design((), columns).variables
             by = [plain[x] for x in select_columns([part.by or ""], columns.categories)]
             groups = _Side(by, has_outcome=bool(part.by and not by))
-            yield groups, _Side([*plain.values()] if isinstance(part, Describe) else [])
+            described = [*plain.values()] if isinstance(part, Describe) else []
+            yield groups, _Side(described, power=2)
 
 
 class _SiteTable:
@@ -95,7 +105,7 @@ class _SiteTable:
 
     def __init__(self, columns: Columns, data: Dataset) -> None:
         self._columns, self._data = columns, data
-        # Up to three values of each number, which tells those that have only two.
+        # The first values of each number, which tell those that have few.
         self._values: dict[str, Array] = {}
 
     def iter_rows(self) -> Iterator[StudyRows]:
@@ -103,6 +113,11 @@ class _SiteTable:
         for block in list_blocks(self._data, CHUNK_ROWS, 0, 1):
             for batch in block.chunks:
                 yield make_rows(batch, self._data.num_classes)
+
+    def count_clusters(self) -> int:
+        """Returns the number of groups."""
+        own = [rows.roles[CLUSTER] for rows in self.iter_rows()]
+        return len(np.unique(np.concatenate(own)))
 
     def list_small_cells(self, left: _Side, right: _Side, min_rows: int) -> list[str]:
         """Describes the cells that have some rows, but too few."""
@@ -126,13 +141,16 @@ class _SiteTable:
                 if not each.levels:
                     numbers[each.features[0]] = each.compute(rows.x)[0]
             for name, x in numbers.items():
-                if len(known := self._values.get(name, x[:0])) < 3:
-                    self._values[name] = np.union1d(known, x[rows.weights > 0])[:3]
+                if len(known := self._values.get(name, x[:0])) < MAX_VALUES:
+                    values = np.union1d(known, x[rows.weights > 0])
+                    self._values[name] = values[:MAX_VALUES]
 
     def _mark_side(self, side: _Side, rows: StudyRows) -> dict[tuple[str, ...], Array]:
         """Returns the mask of each set, by its conditions. The first has none."""
         crosses = [[], *([each] for each in side.variables), *side.interactions]
-        factors = [[self._mark(each, rows) for each in cross] for cross in crosses]
+        factors = [
+            [self._mark(x, rows, side.power) for x in cross] for cross in crosses
+        ]
         factors += [[self._mark_outcome(rows)]] if side.has_outcome else []
         everyone = np.ones(len(rows.y), bool)
         return {
@@ -141,13 +159,15 @@ class _SiteTable:
             for cell in itertools.product(*map(dict.items, cross))
         }
 
-    def _mark(self, variable: Variable, rows: StudyRows) -> dict[str, Array]:
+    def _mark(
+        self, variable: Variable, rows: StudyRows, power: int
+    ) -> dict[str, Array]:
         """Returns the sets of rows over which a product with a column is a sum."""
         features = zip(variable.features, variable.compute(rows.x), strict=True)
         if variable.levels:
             return {f"`{name}`": x > 0 for name, x in features}
         name, x = next(features)
-        return self._mark_number(name, x) | {
+        return self._mark_number(name, x, power * len(variable.features)) | {
             f"`{name}` from {low:.15g} to {high:.15g}": (low < x) & (x < high)
             for low, high in variable.supports
         }
@@ -161,7 +181,8 @@ class _SiteTable:
             return {f"`{target}={name}`": rows.y == k for k, name in enumerate(classes)}
         return self._mark_number(target, rows.y)
 
-    def _mark_number(self, name: str, x: Array) -> dict[str, Array]:
-        if len(values := self._values[name]) == 2:  # a category, however it is coded
+    def _mark_number(self, name: str, x: Array, num_sums: int = 1) -> dict[str, Array]:
+        # With the count, the sums of k powers tell how often each of k + 1 values is.
+        if 2 <= len(values := self._values[name]) <= num_sums + 1:
             return {f"`{name}={value:.15g}`": x == value for value in values}
         return {f"`{name}` other than 0": x != 0}

@@ -5,12 +5,9 @@ likelihood estimates in logistic regression models" (1984): there is no finite s
 if some direction moves rows towards their class, and none away from it.
 """
 
-from collections.abc import Callable
-from typing import NamedTuple
-
 import numpy as np
 
-from diamond.runtime.sums.contract import Arrays, Columns, FitError
+from diamond.runtime.sums.contract import Columns, FitError
 from diamond.runtime.sums.moments import Array, name_columns
 
 # Columns are collinear if their correlation matrix has an eigenvalue under this.
@@ -19,19 +16,6 @@ COLLINEAR = 1e-11
 SEPARATING = 1e-8
 # A curvature under this fraction of the others is lost in rounding.
 FLAT = 1e-13
-
-
-class Separation(NamedTuple):
-    """How the loss of a family can fall forever.
-
-    Attributes:
-        find_gains: `(change of scores, y) -> moves`, which are positive where a row
-            gains however far the change goes, and negative where it loses in the end.
-        explain: `(the columns at fault, totals) -> message`.
-    """
-
-    find_gains: Callable[[Array, Array], Array]
-    explain: Callable[[str, Arrays], str]
 
 
 def list_references(columns: Columns, mean: Array) -> list[int]:
@@ -56,18 +40,13 @@ def mark_collinear(scatter: Array, limit: float = COLLINEAR) -> Array:
     return np.asarray(np.linalg.norm(vectors[:, values < limit], axis=1) > 1e-4)
 
 
-def check_collinearity(names: Array, scatter: Array, l2: float) -> None:
-    """Raises `FitError` if the penalized scatter matrix is singular."""
-    if (is_involved := mark_collinear(scatter + l2 * np.eye(len(scatter)))).any():
-        raise make_collinearity_error(names[is_involved], l2)
-
-
-def make_collinearity_error(names: Array, l2: float) -> FitError:
-    """Names the columns, and the ways out."""
+def make_collinearity_error(names: Array, l2: float | None) -> FitError:
+    """Names the columns, and the ways out. `l2` is None for a model without it."""
+    penalty = "" if l2 is None else f", or {'raise' if l2 else 'set'} `l2`"
     return FitError(
         f"the columns {name_columns(names)} are collinear, so their coefficients are "
-        f"not determined: leave one out, or {'raise' if l2 else 'set'} `l2`; if they "
-        "are powers or products, subtract a typical value from each factor first"
+        f"not determined: leave one out{penalty}; if they are powers or products, "
+        "subtract a typical value from each factor first"
     )
 
 
@@ -104,38 +83,3 @@ def name_separating(
             sizes[group] = moves * has_rows * spread[group].max()
     largest = np.argsort(-sizes)[: np.sum(sizes > 0.05 * sizes.max())]
     return name_columns(columns.features[i] for i in largest)
-
-
-def separate_classes(columns: Columns, contrasts: Array) -> Separation:
-    """A row gains if the logit of its class grows beside the others."""
-
-    def find_gains(change: Array, y: Array) -> Array:
-        logits = contrasts @ change
-        return np.asarray(logits[y, np.arange(len(y))] - logits)
-
-    def explain(names: str, totals: Arrays) -> str:
-        classes = totals["classes"]
-        settings = "`firth = true` or `l2`" if len(classes) == 2 else "`l2`"
-        advice = f"set {settings}, or leave out a column that gives the class away"
-        # So few rows are easily separated, and are often a misspelled class.
-        if classes.min() <= len(columns.features) * classes.sum() / columns.num_rows:
-            rarest = columns.classes[classes.argmin()]
-            advice = f"check the rare class `{rarest}`, {advice}"
-        return (
-            f"the classes of `{columns.target}` are separated by {names} in some or "
-            f"all rows, so the coefficients grow without bound: {advice}"
-        )
-
-    return Separation(find_gains, explain)
-
-
-def separate_zeros(columns: Columns) -> Separation:
-    """A count of 0 gains if its rate falls, and any other loses either way."""
-    return Separation(
-        lambda change, y: np.where(y > 0, -np.abs(change), -change),
-        lambda names, totals: (
-            f"rows in which `{columns.target}` is 0 are separated by {names}, so the "
-            "coefficients grow without bound: merge or filter out a value without any "
-            "count, leave out the column, or set `l2`"
-        ),
-    )

@@ -30,6 +30,7 @@ class Groups(NamedTuple):
 
     names: tuple[str | None, ...]
     mark: Callable[[StudyRows], Array]  # bool[groups, rows]
+    column: str = ""
 
 
 def find_groups(by: str | None, columns: Columns) -> Groups:
@@ -44,15 +45,16 @@ def find_groups(by: str | None, columns: Columns) -> Groups:
             f"{moments.name_columns(levels) or 'none'}: name one of them, or add it to "
             "`categories`"
         )
-    if len(names := levels[matches[0]]) > MAX_GROUPS:
+    if len(names := levels[column := matches[0]]) > MAX_GROUPS:
         raise ValueError(
             f"`by = {by}` makes {len(names):,} groups, and the limit is {MAX_GROUPS}: "
             "name a column with fewer levels"
         )
-    if matches[0] not in columns.categories:
-        return Groups(names, lambda rows: rows.y == np.arange(len(names))[:, None])
-    variable = Design((), columns).variables[matches[0]]
-    return Groups(names, lambda rows: np.array(variable.compute(rows.x), bool))
+    if column not in columns.categories:
+        indices = np.arange(len(names))[:, None]
+        return Groups(names, lambda rows: rows.y == indices, column)
+    variable = Design((), columns).variables[column]
+    return Groups(names, lambda rows: np.array(variable.compute(rows.x), bool), column)
 
 
 def describe(term: Describe, columns: Columns, tolerance: float) -> Sums:
@@ -78,7 +80,7 @@ class _Description:
         for name, variable in Design((), columns).variables.items():
             self.lines += [(name, level) for level in variable.levels or [None]]
         self.lines += [(columns.target, level) for level in columns.classes or [None]]
-        self.lines.append(("(event)", "yes"))
+        self.lines.append(("events", ""))
         self.is_number = np.array([level is None for _, level in self.lines])
 
     def init(self, seed: int) -> Arrays:
@@ -121,7 +123,7 @@ class _Description:
     def tabulate(self, params: Arrays) -> Records:
         table, (has_events, _) = [], params["notes"]
         for i, (column, level) in enumerate(self.lines[: None if has_events else -1]):
-            if column == "":  # There is no target.
+            if column in ("", self.groups.column):  # "" is a target that is not set.
                 continue
             for k in np.flatnonzero(params["weight"]):
                 rows, mean = int(params["rows"][k, i]), float(params["mean"][k, i])

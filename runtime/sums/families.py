@@ -1,8 +1,8 @@
 """What sets the regressions apart: the distribution of the target, given its scores."""
 
-from collections.abc import Callable
-from functools import partial
-from typing import Any, NamedTuple
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -11,239 +11,309 @@ import numpy as np
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
 from diamond.runtime.data.dataset import OFFSET
 from diamond.runtime.data.table.values import Value, format_value, select_names
-from diamond.runtime.sums import degeneracy, likelihoods, moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows
+from diamond.runtime.sums import likelihoods, moments
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, StudyRows
+from diamond.runtime.sums.linear_model import (
+    NO_OBJECTIVE,
+    Guess,
+    LinearModel,
+    Products,
+    count_coefficients,
+    get_offsets,
+)
 from diamond.runtime.sums.moments import Array, solve
 
-RegressionTerm = Linear | Logistic | Poisson
-Guess = tuple[Array, Array | None]
-MAX_OFFSET = 50.0  # of a rate
+MAX_OFFSET = 50.0  # of a rate or an odds
+# Fits that exist have mostly ended by then, and never pay for the test.
+STEPS_BEFORE_SEPARATION_TEST = 5
 
 
-class Products(NamedTuple):
-    """The sums of the first pass about the means, for the columns in use."""
+class Family(LinearModel):
+    """A generalized linear model with its canonical link: each row has its own loss."""
 
-    weight: float
-    scatter: Array  # [columns, columns]
-    cross: Array  # [columns, outputs], with the target
-    ridge: Array  # [columns, columns]: the penalty
+    @abstractmethod
+    def differentiate(self, scores: Array, y: Array) -> likelihoods.Derivatives:
+        """Returns the loss of each row, with two derivatives."""
+
+    @abstractmethod
+    def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
+        """Returns the family's further sums."""
+
+    @abstractmethod
+    def compare(self, predictions: Any, y: Any) -> dict[str, Any]:
+        """Returns the metrics of each row, in JAX."""
+
+    def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
+        """Adds up the rows' own."""
+        (design, scores), weights = self.make_design(params, rows), rows.weights
+        tally = self.tally(params, rows, design)
+        losses, slopes, curvatures = self.differentiate(scores, rows.y)
+        blocks = [moments.pack_gram(design, each * weights) for each in curvatures]
+        sums = {LOSS: losses @ weights, "gradient": design @ (slopes * weights).T}
+        return sums | {"hessian": np.array(blocks)} | tally
+
+    def find_row_gradients(self, params: Arrays, rows: StudyRows) -> Array:
+        """Multiplies each row by its slopes."""
+        design, scores = self.make_design(params, rows)
+        slopes = self.differentiate(scores, rows.y).slopes
+        return np.concatenate(design[:, None] * slopes)
+
+    def measure(self, params: Any, batch: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the metrics of each held-out row."""
+        offsets = batch[OFFSET][:, None] if OFFSET in batch else 0.0
+        metrics = self.compare(self.predict(params, batch["x"], offsets), batch["y"])
+        return metrics | moments.weigh_loss(metrics[LOSS], batch)
+
+    def measure_fit(self, params: Arrays) -> dict[str, Any]:
+        """Compares the deviance with that of the null model."""
+        deviance, null = max(params["deviance"], 0), params["null_deviance"] or np.nan
+        return {
+            "deviance": deviance,
+            "null_deviance": null,
+            "pseudo_r_squared": 1 - deviance / null,
+            "log_likelihood": params["saturated"] - deviance / 2,
+        }
+
+    def _sum_moves(
+        self, params: Arrays, rows: StudyRows, design: Array, gain: Any
+    ) -> Array:
+        """Sums how much rows lose and gain in the end, if scores change on and on."""
+        moves = np.zeros((2, 2))
+        if params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST and not self.l2:
+            # The weights show a separation of all rows, and the last step one of some.
+            for row, name in enumerate(("weights", "step")):
+                gains = gain(params[name].T @ design) * rows.weights
+                moves[row] = -np.minimum(gains, 0).sum(), np.maximum(gains, 0).sum()
+        return moves
 
 
-class Family(NamedTuple):
-    """A family of generalized linear models, with its canonical link.
+class _Gaussian(Family):
+    """`linear`."""
 
-    Attributes:
-        differentiate: `(scores, y) -> the loss of each row, with two derivatives`.
-        tally: `rows -> sums` that do not depend on the parameters.
-        guess: `(totals, products) -> intercepts and weights` to start from. Without
-            weights, the fit begins with the null model.
-        assess: `(params, totals, their loss) -> the parameters that measure the fit`.
-        predict: `scores [rows, outputs] -> predictions`, in JAX.
-        measure: `(predictions, y) -> metrics of each row`, in JAX.
-        separation: How coefficients grow without bound, if they can.
-        is_least_squares: The loss is quadratic, and the residuals give the variance.
-        curvature: That of every row at scores of zero.
-        reported: `[sets, outputs]`, which gives the sets of coefficients to show.
-        classes: The class of each set, if there are classes.
-        ratio: What the exponential of a coefficient is, if anything.
-        find_cancelled: `totals -> a loss` whose rounding errors a loss near 0 has too.
-        notes: What a reader of the result must know.
-    """
+    is_least_squares = True
+    differentiate = staticmethod(likelihoods.squared_error)
 
-    differentiate: Callable[[Array, Array], likelihoods.Derivatives]
-    tally: Callable[[Rows], Arrays]
-    guess: Callable[[Arrays, Products], Guess]
-    assess: Callable[[Arrays, Arrays, Any], Arrays]
-    predict: Callable[[Any], Any]
-    measure: Callable[[Any, Any], dict[str, Any]]
-    separation: degeneracy.Separation | None = None
-    is_least_squares: bool = False
-    curvature: float = 1.0
-    reported: Array = np.ones((1, 1))
-    classes: tuple[str, ...] = ()
-    ratio: str | None = None
-    find_cancelled: Callable[[Arrays], Any] = lambda totals: 0.0
-    notes: tuple[str, ...] = ()
+    def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
+        # Stored runs fix the number of sums. The first pass needs no count, so there
+        # each row has its share of the log-likelihood's constant.
+        weights = rows.weights[rows.weights > 0]
+        if params["num_steps"]:
+            return {"rows_or_log_weights": np.array(len(weights), float)}
+        return {"rows_or_log_weights": np.log(weights / (2 * np.pi * np.e)).sum()}
 
+    def survey(self, totals: Arrays) -> Arrays:
+        return {"saturated": totals["rows_or_log_weights"] / 2}
 
-def is_plain(term: RegressionTerm) -> bool:
-    """Returns whether a model is `linear` or `logistic` with no setting but `l2`.
-
-    Policies were written for the sums and passes of these, so they spend no more.
-    """
-    return term in (Linear(term.l2), Logistic(term.l2))
-
-
-def get_offsets(rows: Rows) -> Array | None:
-    """Returns what is added to the score of each row, if anything."""
-    return getattr(rows, "roles", {}).get(OFFSET)
-
-
-def make_gaussian(term: Linear, columns: Columns) -> Family:
-    """Returns the family of `linear`."""
-    sums_logs = not is_plain(term)
-    caveat = "The log-likelihood and AIC hold only for rows without weights."
-
-    def tally(rows: Rows) -> Arrays:
-        sums: Arrays = {"rows": np.array(np.count_nonzero(rows.weights), float)}
-        if sums_logs:
-            sums["log_weights"] = np.log(rows.weights[rows.weights > 0]).sum()
-        return sums
-
-    def guess(totals: Arrays, products: Products) -> Guess:
+    def guess(self, totals: Arrays, products: Products) -> Guess:
         weight, scatter, cross, ridge = products
-        return -totals["gradient"][0] / weight, solve(scatter + ridge, cross)
+        slopes = solve(scatter + ridge, cross)
+        return Guess(-totals["gradient"][0] / weight, slopes, totals[LOSS])
 
-    def assess(params: Arrays, totals: Arrays, loss: Any) -> Arrays:
-        gram, rows = moments.unpack_gram(totals["hessian"][0]), totals["rows"]
-        slopes, likelihood = params["weights"][1:, 0], 0.0
-        explained = slopes @ moments.find_scatter(gram, term.intercept) @ slopes
-        has_residuals = loss and rows > np.count_nonzero(params["spread"])
-        if has_residuals and (sums_logs or np.isclose(gram[0, 0], rows, rtol=1e-12)):
-            entropy = rows * (np.log(2 * np.pi * loss / rows) + 1)
-            likelihood = (totals.get("log_weights", 0.0) - entropy) / 2
-        return _record_fit(rows, loss, loss + explained, likelihood)
+    def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
+        gram = moments.unpack_gram(totals["hessian"][0])
+        slopes = params["weights"][1:, 0]
+        explained = slopes @ moments.find_scatter(gram, self.has_intercept) @ slopes
+        rows = totals["rows_or_log_weights"].round()
+        return {"num_rows": rows, "deviance": loss, "null_deviance": loss + explained}
 
-    return Family(
-        likelihoods.squared_error,
-        tally,
-        guess,
-        assess,
-        predict=lambda scores: scores[:, 0],
-        measure=lambda values, y: {LOSS: (values - y) ** 2},
-        is_least_squares=True,
-        notes=() if sums_logs else (caveat,),
-    )
+    def measure_fit(self, params: Arrays) -> dict[str, Any]:
+        loss, null = params["deviance"], params["null_deviance"]
+        rows = params["num_rows"]
+        freedom = rows - count_coefficients(params)
+        inflation = (rows - self.has_intercept) / freedom
+        # A run that began in format 2 lacks the constant.
+        constant = params["saturated"] if params["saturated"] and freedom else np.nan
+        return {
+            "deviance": loss,
+            "null_deviance": null,
+            "r_squared": 1 - loss / null,
+            "adjusted_r_squared": 1 - loss / null * inflation,
+            "residual_deviation": np.sqrt(loss / freedom),
+            "log_likelihood": constant - rows / 2 * np.log(loss / rows),
+        }
+
+    def compare(self, predictions: Any, y: Any) -> dict[str, Any]:
+        return {LOSS: (predictions - y) ** 2}
 
 
-def make_categorical(term: Logistic, columns: Columns) -> Family:
-    """Returns the family of `logistic`, which predicts a logit for each class."""
-    classes, target = columns.classes, columns.target
-    if len(classes) < 2:
-        raise ValueError(f"`logistic` needs two classes, but `{target}` has one")
-    moments.check_unknowns((1 + len(columns.features)) * (len(classes) - 1))
-    contrasts = likelihoods.make_contrasts(len(classes))
-    is_binary, notes = len(classes) == 2, []
-    reported = contrasts[1:] if is_binary else contrasts
-    if term.baseline is not None:
-        baseline = _find_baseline(term.baseline, columns)
-        reported = contrasts - contrasts[baseline]
-        notes.append(f"Odds are those of a class against `{classes[baseline]}`.")
-    elif not is_binary:
-        notes.append("Coefficients add up to 0. Set `baseline` for odds ratios.")
-    if term.firth:
-        notes.append("The fit has Firth's penalty, which deviance and AIC leave out.")
+class _Categorical(Family):
+    """`logistic`, which predicts a logit for each class."""
 
-    def check_binary(setting: str) -> None:
-        if not is_binary:
+    def __init__(self, term: Logistic, columns: Columns) -> None:
+        super().__init__(term, columns)
+        if (count := len(columns.classes)) < 2:
             raise ValueError(
-                f"{setting} is not built yet for the {len(classes)} classes of "
-                f"`{target}`: remove it, or keep two classes with `where`"
+                f"`logistic` needs two classes, but `{columns.target}` has one"
+            )
+        if term.firth or term.auroc:
+            self._check_binary("`firth`" if term.firth else "`auroc`")
+        moments.check_unknowns((1 + len(columns.features)) * (count - 1))
+        self.contrasts = contrasts = likelihoods.make_contrasts(count)
+        self.curvature = float(np.var(contrasts[:, 0]))
+        self.reported = contrasts[1:] if count == 2 else contrasts
+        if term.baseline is not None:
+            self.reported = (
+                contrasts - contrasts[_find_baseline(term.baseline, columns)]
+            )
+        self.classes = columns.classes[-len(self.reported) :]
+        self.ratio = "odds_ratio" if count == 2 or term.baseline is not None else None
+
+    def _check_binary(self, setting: str) -> None:
+        if (count := len(self.columns.classes)) > 2:
+            raise ValueError(
+                f"{setting} is not built yet for the {count} classes of "
+                f"`{self.columns.target}`: remove it, or keep two classes with `where`"
             )
 
-    if term.firth or term.auroc:
-        check_binary("`firth`" if term.firth else "`auroc`")
+    def differentiate(self, scores: Array, y: Array) -> likelihoods.Derivatives:
+        return likelihoods.cross_entropy(scores, y, self.contrasts)
 
-    def tally(rows: Rows) -> Arrays:
-        sums: Arrays = {"classes": np.bincount(rows.y, rows.weights, len(classes))}
+    def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
+        def gain(change: Array) -> Any:  # of a row's own logit, beside each other
+            logits = self.contrasts @ change
+            return logits[rows.y, np.arange(len(rows.y))] - logits
+
+        sums = {"moves": self._sum_moves(params, rows, design, gain)}
+        sums["classes"] = np.bincount(rows.y, rows.weights, len(self.contrasts))
         if (offsets := get_offsets(rows)) is not None:
-            check_binary("an offset")
+            self._check_binary("an offset")
+            _check_offsets(offsets)
             sums["offsets"] = offsets @ rows.weights
         return sums
 
-    def guess(totals: Arrays, products: Products) -> Guess:
-        shares = totals["classes"] / products.weight
-        if not shares.all():
+    def survey(self, totals: Arrays) -> Arrays:
+        if not totals["classes"].all():
             raise FitError(
-                f"class `{classes[shares.argmin()]}` of `{target}` has no training row "
-                "with a weight: delete its rows, hold out fewer, or number the classes "
-                "of arrays from 0 without gaps"
+                f"class `{self.columns.classes[totals['classes'].argmin()]}` of "
+                f"`{self.columns.target}` has no training row with a weight: delete "
+                "its rows, hold out fewer, or number the classes of arrays from 0 "
+                "without gaps"
             )
-        if "offsets" in totals or term.firth or not term.intercept:
-            offset = totals.get("offsets", 0.0) / products.weight
-            return np.log(shares[1] / shares[0]) - offset, None
-        return _discriminate(products, shares, contrasts)
+        return {} if self.has_intercept else {"null_deviance": 2 * totals[LOSS]}
 
-    def assess(params: Arrays, totals: Arrays, loss: Any) -> Arrays:
+    def guess(self, totals: Arrays, products: Products) -> Guess:
         sizes = totals["classes"]
-        null = params["null_deviance"] or -2 * sizes @ np.log(sizes / sizes.sum())
-        fit = _record_fit(columns.num_rows, 2 * loss, null, -loss)
-        return fit | ({"log_odds": np.log(sizes[1] / sizes[0])} if term.auroc else {})
+        if "offsets" in totals or self.term.firth or not self.has_intercept:
+            odds = np.log(sizes[1] / sizes[0]) - totals.get("offsets", 0) / sizes.sum()
+            return Guess(odds, 0.0, NO_OBJECTIVE, origin=odds)
+        shares = sizes / products.weight
+        return Guess(*_discriminate(products, shares, self.contrasts), totals[LOSS])
 
-    def measure(logits: Any, y: Any) -> dict[str, Any]:
-        losses = -jnp.take_along_axis(jax.nn.log_softmax(logits), y[:, None], 1)[:, 0]
-        return {LOSS: losses, "accuracy": logits.argmax(1) == y}
+    def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
+        fit, sizes = super().assess(params, totals, loss), totals["classes"]
+        if self.has_intercept and "offsets" not in totals:  # which would take a fit
+            fit["null_deviance"] = -2 * sizes @ np.log(sizes / sizes.sum())
+        if self.term.auroc:
+            fit["log_odds"] = np.log(sizes[1] / sizes[0])
+        return fit
 
-    return Family(
-        partial(likelihoods.cross_entropy, contrasts=contrasts),
-        tally,
-        guess,
-        assess,
-        predict=lambda scores: scores @ contrasts.T,
-        measure=measure,
-        separation=None
-        if term.firth
-        else degeneracy.separate_classes(columns, contrasts),
-        curvature=float(np.var(contrasts[:, 0])),
-        reported=reported,
-        classes=classes[-len(reported) :],
-        ratio="odds_ratio" if is_binary or term.baseline is not None else None,
-        notes=tuple(notes),
-    )
+    def explain_separation(self, names: str, totals: Arrays) -> str:
+        sizes, columns = totals["classes"], self.columns
+        settings = "`firth = true` or `l2`" if len(sizes) == 2 else "`l2`"
+        advice = f"set {settings}, or leave out a column that gives the class away"
+        # So few rows are easily separated, and are often a misspelled class.
+        if sizes.min() <= len(columns.features) * sizes.sum() / columns.num_rows:
+            rarest = columns.classes[sizes.argmin()]
+            advice = f"check the rare class `{rarest}`, {advice}"
+        return (
+            f"the classes of `{columns.target}` are separated by {names} in some or "
+            f"all rows, so the coefficients grow without bound: {advice}"
+        )
+
+    def iter_notes(self, params: Arrays) -> Iterator[str]:
+        if (baseline := self.term.baseline) is not None:
+            yield f"Odds are those of a class against `{format_value(baseline)}`."
+        if not self.ratio:
+            yield "Coefficients add up to 0. Set `baseline` for odds ratios."
+        if self.term.firth:
+            yield "The fit has Firth's penalty, which deviance and AIC leave out."
+
+    def convert_scores(self, scores: Any) -> Any:
+        return scores @ self.contrasts.T
+
+    def compare(self, predictions: Any, y: Any) -> dict[str, Any]:
+        own = jnp.take_along_axis(jax.nn.log_softmax(predictions), y[:, None], 1)
+        return {LOSS: -own[:, 0], "accuracy": predictions.argmax(1) == y}
 
 
-def make_poisson(term: Poisson, columns: Columns) -> Family:
-    """Returns the family of `poisson`, which predicts the mean count."""
-    from scipy.special import gammaln  # Other models start without SciPy.
+class _Counts(Family):
+    """`poisson`, which predicts the mean count."""
 
-    def tally(rows: Rows) -> Arrays:
-        (_, y, weights), offsets = rows, get_offsets(rows)
-        if (y < 0).any():
-            raise FitError(f"`{columns.target}` has a negative count: correct it")
-        if offsets is not None and (np.abs(offsets) > MAX_OFFSET).any():
-            raise FitError(
-                f"an `offset` is beyond {MAX_OFFSET:.0f}, and so no logarithm: give a "
-                "time at risk or a population as `exposure`"
-            )
-        return {
-            "counts": y @ weights,
-            "exposure": weights.sum() if offsets is None else np.exp(offsets) @ weights,
-            # The log-likelihood if each count were its own mean.
-            "saturated": (y * np.log(y + (y == 0)) - y - gammaln(y + 1)) @ weights,
+    ratio = "rate_ratio"
+    differentiate = staticmethod(likelihoods.poisson_deviance)
+
+    def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
+        from scipy.special import gammaln  # Other models start without SciPy.
+
+        def gain(change: Array) -> Array:  # Any count but 0 loses either way.
+            return np.where(y > 0, -np.abs(change), -change)
+
+        _, y, weights = rows
+        sums = {
+            "moves": self._sum_moves(params, rows, design, gain),
+            "events": y @ weights,
         }
+        if params["num_steps"]:
+            return sums | {"saturated": np.zeros(()), "log_rates": np.zeros(())}
+        if (y < 0).any():
+            raise FitError(f"`{self.columns.target}` has a negative count: correct it")
+        logs, offsets = np.log(y + (y == 0)), rows.roles.get(OFFSET, 0.0)
+        _check_offsets(offsets)
+        sums["saturated"] = (y * logs - y - gammaln(y + 1)) @ weights
+        return sums | {"log_rates": (y * (logs - offsets)) @ weights}
 
-    def guess(totals: Arrays, products: Products) -> Guess:
-        if not totals["counts"]:
+    def survey(self, totals: Arrays) -> Arrays:
+        if not totals["events"]:
             raise FitError(
-                f"`{columns.target}` is 0 in all training rows, so no rate can be "
+                f"`{self.columns.target}` is 0 in all training rows, so no rate can be "
                 "estimated: check `target` and `where`"
             )
-        return np.log(totals["counts"] / totals["exposure"]), None
+        _, loss = self._fit_null(totals)
+        return {"saturated": totals["saturated"], "null_deviance": 2 * loss}
 
-    def assess(params: Arrays, totals: Arrays, loss: Any) -> Arrays:
-        null, likelihood = params["null_deviance"], totals["saturated"] - loss
-        return _record_fit(columns.num_rows, 2 * loss, null, likelihood)
+    def guess(self, totals: Arrays, products: Products) -> Guess:
+        # Newton's step from the null model, with the intercept for normal columns.
+        exposure, scatter, cross, ridge = products
+        rate, loss = self._fit_null(totals)
+        slopes = solve(rate * scatter + ridge, cross)
+        variance = np.sum(slopes * (scatter @ slopes)) / exposure
+        # Far from the null model, the step says little more than a direction.
+        slopes /= max(np.sqrt(variance), 1)
+        return Guess(np.log(rate) - min(variance, 1) / 2, slopes, loss, np.log(rate))
 
-    return Family(
-        likelihoods.poisson_deviance,
-        tally,
-        guess,
-        assess,
-        predict=lambda scores: jnp.exp(scores[:, 0]),
-        measure=lambda means, y: {LOSS: jax.scipy.special.kl_div(y, means)},
-        separation=degeneracy.separate_zeros(columns),
-        ratio="rate_ratio",
-        find_cancelled=lambda totals: 1e-3 * totals["counts"],
-    )
+    def _fit_null(self, totals: Arrays) -> tuple[Any, Any]:
+        """Returns the rate and the loss without any column."""
+        events, exposure = totals["events"], totals["hessian"][0, 0]
+        rate = events / exposure if self.has_intercept else 1.0
+        return rate, totals["log_rates"] + rate * exposure - events * (1 + np.log(rate))
+
+    def explain_separation(self, names: str, totals: Arrays) -> str:
+        return (
+            f"rows in which `{self.columns.target}` is 0 are separated by {names}, so "
+            "the coefficients grow without bound: merge or filter out a value without "
+            "any count, leave out the column, or set `l2`"
+        )
+
+    def convert_scores(self, scores: Any) -> Any:
+        return jnp.exp(scores[:, 0])
+
+    def compare(self, predictions: Any, y: Any) -> dict[str, Any]:
+        return {LOSS: jax.scipy.special.kl_div(y, predictions)}
 
 
-def _record_fit(rows: Any, deviance: Any, null: Any, likelihood: Any) -> Arrays:
-    return {
-        "num_rows": np.array(rows, float),
-        "deviance": np.array(deviance, float),
-        "null_deviance": np.array(null, float),
-        "log_likelihood": np.array(likelihood, float),
-    }
+FAMILIES: dict[type, type[Family]] = {
+    Linear: _Gaussian,
+    Logistic: _Categorical,
+    Poisson: _Counts,
+}
+
+
+def _check_offsets(offsets: Any) -> None:
+    if np.any(np.abs(offsets) > MAX_OFFSET):
+        raise FitError(
+            f"an `offset` is beyond {MAX_OFFSET:.0f}, and so no logarithm: give a "
+            "time at risk or a population as `exposure`"
+        )
 
 
 def _find_baseline(value: Value, columns: Columns) -> int:

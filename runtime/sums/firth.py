@@ -16,26 +16,19 @@ import numpy as np
 
 from diamond.runtime.sums import moments, newton
 from diamond.runtime.sums.contract import LOSS, Arrays, StudyRows, Sums
-from diamond.runtime.sums.linear_model import LinearModel
+from diamond.runtime.sums.families import Family
 
 MAX_PASSES = 300
 
 
-def correct_bias(sums: Sums, model: LinearModel, tolerance: float) -> Sums:
-    """Returns `sums`, which hands over to Firth's objective at the null model."""
+def correct_bias(sums: Sums, model: Family, tolerance: float) -> Sums:
+    """Returns `sums`, which hands over to Firth's objective after the first pass."""
     size = 1 + len(model.columns.features)
     state = {"has_leverages": np.zeros(()), "last_gradient": np.zeros(size)}
 
     def update(params: Arrays, totals: Arrays) -> Arrays:
-        if not params["null_deviance"]:
-            after = sums.update(params, totals)
-            if not after["null_deviance"]:
-                return after
-            params = params | {
-                "null_deviance": after["null_deviance"],
-                "objective": np.array(newton.NO_OBJECTIVE),
-                "step": np.zeros((size, 1)),
-            }
+        if not params["num_steps"]:
+            return sums.update(params, totals)
         if params["has_leverages"]:
             return params | _take_step(params, totals, tolerance)
         return params | _check_step(model, params, totals)
@@ -49,12 +42,12 @@ def correct_bias(sums: Sums, model: LinearModel, tolerance: float) -> Sums:
 
 
 def _sum_enlarged_rows(
-    sums: Sums, model: LinearModel, params: Arrays, rows: StudyRows
+    sums: Sums, model: Family, params: Arrays, rows: StudyRows
 ) -> Arrays:
     totals = sums.statistics(params, rows)
     if params["has_leverages"]:
         design, scores = model.make_design(params, rows)
-        _, _, (curvatures,) = model.family.differentiate(scores, rows.y)
+        _, _, (curvatures,) = model.differentiate(scores, rows.y)
         variances = np.sum(
             moments.unpack_gram(params["covariance"]) @ design * design, 0
         )
@@ -64,7 +57,7 @@ def _sum_enlarged_rows(
     return totals
 
 
-def _check_step(model: LinearModel, params: Arrays, totals: Arrays) -> Arrays:
+def _check_step(model: Family, params: Arrays, totals: Arrays) -> Arrays:
     """Shortens the last step, or prepares the leverages at its end."""
     hessian, used = moments.unpack_gram(totals["hessian"][0]), params["spread"] > 0
     objective = totals[LOSS] - np.linalg.slogdet(hessian[np.ix_(used, used)])[1] / 2
@@ -72,16 +65,14 @@ def _check_step(model: LinearModel, params: Arrays, totals: Arrays) -> Arrays:
         return newton.shorten_step(params, rise)
     return (
         model.store_covariance(params, moments.invert(hessian, used))
-        | model.family.assess(params, totals, totals[LOSS])
+        | model.assess(params, totals, totals[LOSS])
         | {"objective": objective, "has_leverages": np.ones(())}
     )
 
 
 def _take_step(params: Arrays, totals: Arrays, tolerance: float) -> Arrays:
-    hessian, scales = (
-        moments.unpack_gram(totals["hessian"][0]),
-        newton.get_scales(params),
-    )
+    hessian = moments.unpack_gram(totals["hessian"][0])
+    scales = newton.get_scales(params)
     gradient, last = totals["gradient"][:, 0], params["step"][:, 0]
     seen, expected = gradient - params["last_gradient"], hessian @ last
     if seen @ last > 0:  # The objective is not convex everywhere.

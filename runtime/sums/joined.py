@@ -1,85 +1,63 @@
-"""Joins a model and those of its `also` into one, so that they share their passes."""
-
-from collections.abc import Mapping
-from typing import Any
+"""Joins a regression and a model of its `also`, so that they share their passes."""
 
 import numpy as np
 
 from diamond.runtime.sums.contract import Arrays, Records, StudyRows, Sums
 
-_DONE = "done_parts"
 
+def join_sums(main: Sums, name: str, other: Sums) -> Sums:
+    """Returns a model that predicts and exports as `main`, and has the tables of both.
 
-def join_sums(main: Sums, others: Mapping[str, Sums]) -> Sums:
-    """Returns a model that predicts and exports as `main`, and has the tables of all.
-
-    The arrays of the others have their name as a prefix. A part sends zeros once it is
-    done, and the others also while `main` reads only a sample.
+    The arrays of `other` have its name as a prefix. It sends zeros while `main` reads
+    only a sample, and once it is done. `main` always sends its loss.
     """
-    parts = {"": main} | {f"{name}_": part for name, part in others.items()}
-    keys = {prefix: list(part.init(0)) for prefix, part in parts.items()}
-    zeros: dict[str, Arrays] = {}
+    prefix, done_key = f"{name}_", f"done_beside_{name}"
+    zeros: Arrays = {}
 
-    def select(arrays: Any, prefix: str = "") -> Arrays:
-        return {key: arrays[prefix + key] for key in keys[prefix]}
-
-    def rename(arrays: Arrays, prefix: str) -> Arrays:
+    def add_prefix(arrays: Arrays) -> Arrays:
         return {prefix + key: x for key, x in arrays.items()}
 
-    def is_rough(params: Arrays) -> bool:
-        return not params[_DONE][0] and main.is_rough(select(params))
+    def select(arrays: Arrays) -> Arrays:
+        keys = [key for key in arrays if key.startswith(prefix)]
+        return {key.removeprefix(prefix): arrays[key] for key in keys}
 
-    def list_active(params: Arrays) -> list[str]:
-        active = [prefix for i, prefix in enumerate(parts) if not params[_DONE][i]]
-        return active[:1] if is_rough(params) else active
+    def is_active(params: Arrays) -> bool:
+        return not (params[done_key][1] or main.is_rough(params))
 
     def init(seed: int) -> Arrays:
-        params = {_DONE: np.zeros(len(parts))}
-        for prefix, part in parts.items():
-            params |= rename(part.init(seed), prefix)
-        return params
+        return main.init(seed) | add_prefix(other.init(seed)) | {done_key: np.zeros(2)}
 
     def statistics(params: Arrays, rows: StudyRows) -> Arrays:
-        totals: Arrays = {}
-        for prefix, part in parts.items():
-            is_active = prefix in list_active(params)
-            # The first call is the one for the shapes, with a single row.
-            if is_active or prefix not in zeros:
-                sums = part.statistics(select(params, prefix), rows)
-                zeros[prefix] = {key: np.zeros(np.shape(x)) for key, x in sums.items()}
-            totals |= rename(sums if is_active else zeros[prefix], prefix)
-        return totals
+        if not zeros:  # The first call is the one for the shapes, with a single row.
+            probe = other.statistics(select(params), rows)
+            zeros.update({key: np.zeros(np.shape(x)) for key, x in probe.items()})
+        sums = other.statistics(select(params), rows) if is_active(params) else zeros
+        return main.statistics(params, rows) | add_prefix(sums)
 
     def update(params: Arrays, totals: Arrays) -> Arrays:
-        result = params | {_DONE: params[_DONE].copy()}
-        for prefix in list_active(params):
-            part, before = parts[prefix], select(params, prefix)
-            after = part.update(before, {k: totals[prefix + k] for k in zeros[prefix]})
-            result |= rename(after, prefix)
-            result[_DONE][list(parts).index(prefix)] = part.done(before, after)
-        return result
+        after, done = dict(params), params[done_key].copy()
+        if not done[0]:
+            after |= main.update(params, totals)
+            done[0] = main.done(params, after)
+        if is_active(params):
+            after |= add_prefix(other.update(select(params), select(totals)))
+            done[1] = other.done(select(params), select(after))
+        return after | {done_key: done}
+
+    def needs_whole_site(params: Arrays) -> bool:
+        is_needed = is_active(params) and other.needs_whole_site(select(params))
+        return is_needed or main.needs_whole_site(params)
 
     def tabulate_more(params: Arrays) -> dict[str, Records]:
-        tables = main.tabulate_more(select(params))
-        for i, (prefix, part) in enumerate(parts.items()):
-            if part is not main and params[_DONE][i]:
-                for name, records in part.tabulate_more(select(params, prefix)).items():
-                    tables[name] = [*tables.get(name, []), *records]
-        return tables
+        tables = main.tabulate_more(params)
+        more = other.tabulate_more(select(params)) if params[done_key][1] else {}
+        return tables | {key: tables.get(key, []) + x for key, x in more.items()}
 
-    limits = [part.max_passes or 0 for part in parts.values()]
-    wait = limits[0] if main.is_rough(main.init(0)) else 0
     return main._replace(
         init=init,
         statistics=statistics,
         update=update,
-        done=lambda _, params: bool(params[_DONE].all()),
-        max_passes=max(limits[0], wait + max(limits[1:])) if all(limits) else None,
-        export=lambda params: main.export(select(params)),
-        is_rough=is_rough,
-        needs_whole_site=lambda params: any(
-            parts[prefix].needs_whole_site(select(params, prefix))
-            for prefix in list_active(params)
-        ),
+        done=lambda _, params: bool(params[done_key].all()),
+        needs_whole_site=needs_whole_site,
         tabulate_more=tabulate_more,
     )

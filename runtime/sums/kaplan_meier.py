@@ -104,7 +104,8 @@ class _Curves:
                 "Under a policy, sites pool small counts of neighbouring times, "
                 "so curves and medians are coarsened. A group's events by a time may "
                 f"be off by up to {params['slack']:.0f}, and so may its censored rows. "
-                "A curve ends where no more rows than that are left."
+                "Intervals are widened by that share of the rows at risk, and a curve "
+                "ends where no more rows than that are left."
             )
         if has_test:
             yield "The log-rank test takes all exact times, and is stratified by site."
@@ -125,7 +126,8 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
     exposed = np.maximum(at_risk - is_gap * censored / 2, 1)
     survival = np.cumprod(1 - events / exposed)
     error = np.sqrt(np.cumsum(events / exposed / (exposed - events)))
-    factor = np.exp(special.ndtri((1 + inference.CONFIDENCE) / 2) * error)
+    margin = special.ndtri((1 + inference.CONFIDENCE) / 2) * error
+    factor = np.exp(np.hypot(margin, slack / exposed))  # for the rows that were moved
     return [
         {
             "time": times[i // 2],

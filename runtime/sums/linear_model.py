@@ -1,8 +1,8 @@
 """A generalized linear model: its parameters, and what they mean for rows."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,23 +10,88 @@ import numpy as np
 
 from diamond.runtime.data.dataset import OFFSET
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, Rows
-from diamond.runtime.sums.families import Family, RegressionTerm, get_offsets
+from diamond.runtime.sums.contract import Arrays, Columns, Rows, StudyRows
 from diamond.runtime.sums.moments import Array
 
+NO_OBJECTIVE = 1e300  # Any first value is lower.
 
-@dataclass(frozen=True)
-class LinearModel:
-    """Scores that are linear in the columns, for a target of some family."""
 
-    term: RegressionTerm
-    columns: Columns
-    family: Family
+class Products(NamedTuple):
+    """The sums of the first pass about the means, for the columns in use."""
+
+    weight: float
+    scatter: Array  # [columns, columns]
+    cross: Array  # [columns, outputs], with the target
+    ridge: Array  # [columns, columns]: the penalty
+
+
+class Guess(NamedTuple):
+    """A first step, from a model with the intercept `origin` and this `loss`."""
+
+    intercepts: Any
+    slopes: Any
+    loss: Any
+    origin: Any = 0.0
+
+
+class LinearModel(ABC):
+    """Scores that are linear in the columns. A subclass has their likelihood."""
+
+    is_least_squares = False  # Then the residuals give the variance.
+    has_baseline = False  # Then a shift of all scores changes nothing.
+    curvature = 1.0  # of every row at scores of zero
+    reported: Array = np.ones((1, 1))  # [sets, outputs]: the coefficients to show
+    classes: tuple[str, ...] = ()  # of these sets
+    ratio: str | None = None  # what the exponential of a coefficient is
+
+    def __init__(self, term: Any, columns: Columns) -> None:
+        self.term, self.columns = term, columns
+        self.l2: float = getattr(term, "l2", 0.0)
+        self.has_intercept: bool = getattr(term, "intercept", False)
+        if not columns.features and not self.has_intercept:
+            raise ValueError("the model has no intercept: add `inputs` or `categories`")
+        moments.check_unknowns(1 + len(columns.features))
+
+    @abstractmethod
+    def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
+        """Sums the loss, its `gradient` and the triangles of its `hessian`."""
+
+    @abstractmethod
+    def find_row_gradients(self, params: Arrays, rows: StudyRows) -> Array:
+        """Returns `[weights, rows]`, before the rows' own weights."""
+
+    @abstractmethod
+    def survey(self, totals: Arrays) -> Arrays:
+        """Checks the sums at weights of zero, and returns what to keep of them."""
+
+    @abstractmethod
+    def guess(self, totals: Arrays, products: Products) -> Guess:
+        """Returns a start, from the same sums."""
+
+    @abstractmethod
+    def measure_fit(self, params: Arrays) -> dict[str, Any]:
+        """Returns the statistics of a finished fit without `l2`."""
+
+    def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
+        """Returns the parameters for those statistics, after a step to `loss`."""
+        return {"deviance": 2 * loss, "num_rows": np.array(1.0 * self.columns.num_rows)}
+
+    def explain_separation(self, names: str, totals: Arrays) -> str:
+        """Returns the message if the coefficients of columns grow without bound."""
+        raise NotImplementedError
+
+    def iter_notes(self, params: Arrays) -> Iterator[str]:
+        """Yields what a reader of the result must know."""
+        yield from ()
+
+    def convert_scores(self, scores: Any) -> Any:
+        """Returns the predictions for `[rows, outputs]`, in JAX."""
+        return scores[:, 0]
 
     def init(self, seed: int) -> Arrays:
         """Returns the parameters before the first pass."""
         size = 1 + len(self.columns.features)
-        num_sets, outputs = self.family.reported.shape
+        num_sets, outputs = self.reported.shape
         shapes: dict[str, Any] = {
             "center": size - 1,
             "spread": size,  # 1 for the intercept, and 0 for a column that is left out
@@ -40,14 +105,14 @@ class LinearModel:
             # The rest stay zero in a run that ended in format 2.
             "basis": moments.count_pairs(size),  # a triangle, if columns are whitened
             "covariance": moments.count_pairs(size * outputs),  # that of the weights
-            "fits_null": (),  # whether only the intercept moves as yet
+            "off_center": size - 1,  # the means less the center, without an intercept
             "num_rows": (),
             "deviance": (),
-            "null_deviance": (),
-            "log_likelihood": (),  # 0 if unknown
+            "null_deviance": (),  # 0 if unknown
+            "saturated": (),  # the part of the log-likelihood that no fit changes
         }
         params = {name: np.zeros(shape) for name, shape in shapes.items()}
-        if not self.term.intercept:  # The origin is that of the unscaled columns.
+        if not self.has_intercept:  # The origin is that of the unscaled columns.
             params["center"] -= np.divide(*moments.get_units(self.columns))
         return params
 
@@ -63,9 +128,7 @@ class LinearModel:
         if is_whitened(params):
             design = self.get_basis(params) @ design
         scores, offsets = params["weights"].T @ design, get_offsets(rows)
-        # The start needs all rows to curve alike.
-        may_shift = params["num_steps"] or self.family.is_least_squares
-        return design, scores + offsets if offsets is not None and may_shift else scores
+        return design, scores if offsets is None else scores + offsets
 
     def map_to_units(self, params: Arrays) -> Array:
         """Returns the matrix that converts weights to the columns' own units."""
@@ -77,11 +140,11 @@ class LinearModel:
     def find_coefficients(self, params: Arrays) -> Array:
         """Returns `[1 + features, sets]`, in the columns' own units."""
         weights = self.map_to_units(params) @ params["weights"]
-        return np.asarray(weights @ self.family.reported.T)
+        return np.asarray(weights @ self.reported.T)
 
     def store_covariance(self, params: Arrays, covariance: Array) -> Arrays:
         """Returns the parameters that follow from the weights' covariance."""
-        reported, to_units = self.family.reported, self.map_to_units(params)
+        reported, to_units = self.reported, self.map_to_units(params)
         blocks = covariance.reshape(2 * params["weights"].shape)
         by_class = np.einsum("iajb,ka,kb->kij", blocks, reported, reported)
         variances = np.sum((to_units @ by_class) * to_units, -1).T
@@ -94,21 +157,18 @@ class LinearModel:
         basis = jnp.zeros((size, size)).at[jnp.tril_indices(size)].set(params["basis"])
         weights = jnp.where(is_whitened(params), basis.T @ weights, weights)
         scores = (x - params["center"]) @ weights[1:] + weights[0]
-        return jnp.asarray(self.family.predict(scores + offsets))
-
-    def measure(
-        self, params: Any, batch: Mapping[str, jax.Array]
-    ) -> dict[str, jax.Array]:
-        """Returns the metrics of each held-out row."""
-        offsets = batch[OFFSET][:, None] if OFFSET in batch else 0.0
-        predictions = self.predict(params, batch["x"], offsets)
-        metrics = self.family.measure(predictions, batch["y"])
-        return metrics | moments.weigh_loss(metrics[LOSS], batch)
+        return jnp.asarray(self.convert_scores(scores + offsets))
 
     def export(self, params: Arrays) -> Arrays:
         """Returns the coefficients as scikit-learn lays them out."""
         weights = self.find_coefficients(params)
-        return {"intercept": weights[0], "coefficients": weights[1:].T}
+        intercept = {} if self.has_baseline else {"intercept": weights[0]}
+        return intercept | {"coefficients": weights[1:].T}
+
+
+def get_offsets(rows: Rows) -> Array | None:
+    """Returns what is added to the score of each row, if anything."""
+    return getattr(rows, "roles", {}).get(OFFSET)
 
 
 def is_whitened(params: Arrays) -> Any:

@@ -69,6 +69,8 @@ class Passes:
         data: The opened data. Devices without a site of their own share it.
         num_devices: The size of the mesh.
         seed: For the initial parameters.
+        takes_views: Whether the bits of the sums do not depend on the memory order of
+            the rows, which then need no copy.
 
     Attributes:
         shapes: The shape of each statistic.
@@ -87,7 +89,9 @@ class Passes:
         data: Dataset,
         num_devices: int,
         seed: int,
+        takes_views: bool = False,
     ) -> None:
+        self._takes_views = takes_views
         self._min_rows: int | None = None  # of a policy
         self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
         self._start = _to_arrays(sums.init(seed), "`init`")
@@ -190,11 +194,13 @@ class Passes:
 
         num_parts = self.data.shape[0] // len(self.data.counts)
         site, part = divmod(shard, num_parts)
-        data = self.data.datasets[site]
+        data, size = self.data.datasets[site], self._chunk_rows
         if not self.sums.needs_whole_site(params):
-            blocks = list_blocks(data, self._chunk_rows, part, num_parts)
+            blocks = list_blocks(
+                data, size, part, num_parts, as_views=self._takes_views
+            )
         elif part == 0:
-            blocks = join_blocks(list_blocks(data, self._chunk_rows, 0, 1))
+            blocks = join_blocks(list_blocks(data, size, 0, 1))
         else:  # The site's first device has all of its rows.
             blocks = []
         # A policy has counted all rows, and a sample may have only one of a rare value.

@@ -2,10 +2,11 @@
 
 import math
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 
-from diamond.runtime.sums import inference, moments, sandwich
+from diamond.runtime.sums import degeneracy, inference, moments
 from diamond.runtime.sums.contract import Arrays, Records
 from diamond.runtime.sums.linear_model import (
     LinearModel,
@@ -13,74 +14,71 @@ from diamond.runtime.sums.linear_model import (
     is_whitened,
 )
 
+FEW_CLUSTERS = 30
 INTERCEPT = "(intercept)"
 MAX_COVARIANCE_SIDE = 300  # Its table has the square of this in records.
 
 
 def tabulate(model: LinearModel, params: Arrays) -> Records:
     """Returns a record for each class and column."""
-    term, family = model.term, model.family
     freedom = math.inf
-    if family.is_least_squares:
+    if model.is_least_squares:
         freedom = max(float(params["num_rows"]) - count_coefficients(params), 0)
-        if term.errors == "clustered":
+        if model.term.errors == "clustered":
             freedom = float(params["clusters"]) - 1
     coefficients, table = model.find_coefficients(params), []
-    for k in np.flatnonzero(family.reported.any(1)):  # A baseline has only zeros.
+    for k in np.flatnonzero(model.reported.any(1)):  # A baseline has only zeros.
         records = inference.tabulate_coefficients(
             (INTERCEPT, *model.columns.features),
             coefficients[:, k],
-            None if term.l2 else params["errors"][:, k] * _has_errors(params),
-            ratio=None if term.l2 else family.ratio,
+            None if model.l2 else params["errors"][:, k] * _has_errors(model, params),
+            ratio=None if model.l2 else model.ratio,
             freedom=freedom,
         )
-        label = {"class": family.classes[k]} if family.classes else {}
-        table += [label | row for row in records[0 if term.intercept else 1 :]]
+        label = {"class": model.classes[k]} if model.classes else {}
+        table += [label | row for row in records[0 if model.has_intercept else 1 :]]
     return table
 
 
 def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
     """Returns those of the further tables that the parameters determine."""
     tables = {"notes": [{"note": note} for note in _iter_notes(model, params)]}
+    means = params["center"] + params["off_center"]
+    tables["references"] = [
+        {"column": model.columns.features[index]}
+        for index in degeneracy.list_references(model.columns, means)
+        if not params["spread"][1 + index]
+    ]
     if not params["is_done"] or not params["num_rows"]:
         return tables
     tables["fit"] = inference.tabulate_statistics(_measure_fit(model, params))
     is_small = params["errors"].size <= MAX_COVARIANCE_SIDE
-    if is_small and _has_errors(params) and not model.term.l2:
+    if is_small and _has_errors(model, params) and not model.l2:
         names = [INTERCEPT, *model.columns.features]
-        if len(model.family.classes) > 2:
-            names = [f"{k}: {name}" for k in model.family.classes for name in names]
+        if len(model.classes) > 2:
+            names = [f"{k}: {name}" for k in model.classes for name in names]
         to_units = model.map_to_units(params)
-        matrix = np.vstack([np.kron(to_units, row) for row in model.family.reported])
+        matrix = np.vstack([np.kron(to_units, row) for row in model.reported])
         covariance = matrix @ moments.unpack_gram(params["covariance"]) @ matrix.T
         tables["covariance"] = inference.tabulate_covariance(names, covariance)
     return tables
 
 
-def _has_errors(params: Arrays) -> bool:
+def _has_errors(model: LinearModel, params: Arrays) -> bool:
     """Until their pass, the errors that are stored are not the robust ones."""
-    return bool(params.get("clusters", True))
+    return model.term.errors == "classical" or bool(params["is_closed"])
 
 
 @np.errstate(divide="ignore", invalid="ignore")
-def _measure_fit(model: LinearModel, params: Arrays) -> dict[str, object]:
+def _measure_fit(model: LinearModel, params: Arrays) -> dict[str, Any]:
     rows, count = params["num_rows"], count_coefficients(params)
-    fit: dict[str, object] = {"rows": rows, "coefficients": count}
+    fit: dict[str, Any] = {"rows": rows, "coefficients": count}
     if model.term.errors == "clustered":
         fit["clusters"] = params["clusters"] or math.nan
-    if not model.term.l2:
-        fit |= {name: params[name] for name in ("deviance", "null_deviance")}
-        fit["log_likelihood"] = likelihood = params["log_likelihood"] or math.nan
+    if not model.l2:
+        fit |= model.measure_fit(params)
         # The variance of least squares is one more parameter.
-        fit["aic"] = 2 * (count + model.family.is_least_squares - likelihood)
-        unexplained = params["deviance"] / params["null_deviance"]
-        if model.family.is_least_squares:
-            inflation = (rows - model.term.intercept) / (rows - count)
-            fit["r_squared"] = 1 - unexplained
-            fit["adjusted_r_squared"] = 1 - unexplained * inflation
-            fit["residual_deviation"] = np.sqrt(params["deviance"] / (rows - count))
-        else:
-            fit["pseudo_r_squared"] = 1 - unexplained
+        fit["aic"] = 2 * (count + model.is_least_squares - fit["log_likelihood"])
     if "auroc" in params and params["auroc"].any():
         fit["auroc"], fit["auroc_error_bound"] = params["auroc"]
     return fit
@@ -92,20 +90,23 @@ def _iter_notes(model: LinearModel, params: Arrays) -> Iterator[str]:
         yield "The passes ended before the fit did, so no figure is final."
     elif not params["num_rows"]:
         yield "An earlier version stored this run: fit it anew for all statistics."
-    if term.l2:
+    if model.l2:
         yield "The coefficients are penalized by `l2`, so they have no standard errors."
         return
-    tests = (
-        "Student's t" if model.family.is_least_squares else "the normal distribution"
-    )
+    tests = "Student's t" if model.is_least_squares else "the normal distribution"
     yield f"Standard errors are {term.errors}. Wald's intervals and tests use {tests}."
-    if term.errors != "classical":
+    if term.errors != "classical" and not model.has_baseline:
         count = "G" if term.errors == "clustered" else "n"
-        more = " times (n - 1) / (n - k)" if model.family.is_least_squares else ""
+        more = " times (n - 1) / (n - k)" if model.is_least_squares else ""
         yield f"Variances have the small-sample factor {count} / ({count} - 1){more}."
     if term.errors == "clustered":
-        yield from sandwich.iter_notes(params["clusters"], count_coefficients(params))
-    yield from model.family.notes
+        yield (
+            "Each site forms its own clusters. A `group` with rows at several sites "
+            "counts as several clusters, which can make the errors too small."
+        )
+        if 0 < params["clusters"] <= max(FEW_CLUSTERS, count_coefficients(params)):
+            yield f"With {params['clusters']:.0f} clusters, the errors are unreliable."
+    yield from model.iter_notes(params)
     # How much a standardized column counts in a mix that has unit variance.
     gains = np.abs(model.get_basis(params)).max(0) * params["spread"]
     if is_whitened(params) and gains.max() > 1000:

@@ -53,6 +53,8 @@ def _iter_blocks(sets: RiskSets) -> Iterator[RiskSets]:
 class PartialLikelihood:
     """The negative logarithm of a site's likelihood, with its derivatives.
 
+    Scores and derivatives are those of the features `basis @ x`.
+
     Attributes:
         loss: Its value.
         gradient: `[features]`.
@@ -60,7 +62,9 @@ class PartialLikelihood:
         overflows: Whether a score was too large, so that these are wrong.
     """
 
-    def __init__(self, rows: StudyRows, coefficients: Array, *, by_row: bool) -> None:
+    def __init__(
+        self, rows: StudyRows, basis: Array, coefficients: Array, *, by_row: bool
+    ) -> None:
         size, sets = len(coefficients), sort_by_time(rows)
         self.loss, self.overflows = 0.0, False
         self.gradient, self.hessian = np.zeros(size), np.zeros((size, size))
@@ -80,6 +84,7 @@ class PartialLikelihood:
             values = table.take(block.order, 0).T.copy()
             weights, design = values[0], values[1:]
             design -= center[:, None]
+            design[1:] = basis @ design[1:]
             scores = design[0] + coefficients @ design[1:]
             design[0] = 1
             self._add_block(block, design, scores, weights)

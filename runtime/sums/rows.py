@@ -58,7 +58,9 @@ def add_up(
         return sum(_start_threads().map(add_block, blocks))
 
 
-def list_blocks(data: Any, size: int, part: int, num_parts: int) -> list[Block]:
+def list_blocks(
+    data: Any, size: int, part: int, num_parts: int, *, as_views: bool = False
+) -> list[Block]:
     """Returns a device's part of a site's training rows, in chunks of `size`."""
     if hasattr(data, "iter_chunks"):  # Importing its class would require pyarrow.
         counts = list(enumerate(data.train_counts.tolist()))[part::num_parts]
@@ -72,7 +74,11 @@ def list_blocks(data: Any, size: int, part: int, num_parts: int) -> list[Block]:
     def split(rows: Any, size: int) -> Iterator[Any]:
         return (rows[start : start + size] for start in range(0, len(rows), size))
 
+    can_view = as_views and all(isinstance(x, np.ndarray) for x in data.arrays.values())
+
     def read(rows: Any) -> Batch:  # `batch_at` would narrow them to 32 bits.
+        if can_view and (np.diff(rows) == 1).all():
+            rows = slice(rows[0], rows[-1] + 1)
         return {name: array[rows] for name, array in data.arrays.items()}
 
     own = np.array_split(data.train_rows, num_parts)[part]

@@ -21,30 +21,19 @@ def is_white(covariance: Array) -> bool:
     return bool((np.linalg.eigvalsh(covariance) > 0.01).all())
 
 
-def whiten(
-    basis: Array, covariance: Array, names: Array, spread: Array, mean: Array
-) -> Array:
-    """Returns a better basis, which is lower triangular.
-
-    Args:
-        basis: `[columns, columns]`, at first the identity.
-        covariance: That of `basis @ x`.
-        names: Of the columns of `x`, which must all vary.
-        spread: Their standard deviations.
-        mean: Their means.
-
-    Raises:
-        FitError: If some mix of columns varies only by the rounding of their values.
-    """
+def whiten(basis: Array, covariance: Array) -> Array:
+    """Returns a better lower triangular basis, given the covariance of `basis @ x`."""
     norms = np.sqrt(np.maximum(np.diag(covariance), 1e-300))[:, None]
     correlation = covariance / norms / norms.T
     # Rounding may have made it indefinite.
     shift = degeneracy.COLLINEAR - 2 * min(np.linalg.eigvalsh(correlation)[0], 0)
     factor = np.linalg.cholesky(correlation + shift * np.eye(len(basis)))
-    basis = np.tril(np.linalg.inv(factor)) @ (basis / norms)
-    is_noise = ROUNDING * np.abs(basis) @ np.hypot(spread, mean) > 1
-    if is_noise.any():
-        sizes = np.abs(basis[is_noise]) * spread
-        is_involved = (sizes > 1e-4 * sizes.max(1, keepdims=True)).any(0)
-        raise degeneracy.make_collinearity_error(names[is_involved], 0.0)
-    return basis
+    return np.asarray(np.tril(np.linalg.inv(factor)) @ (basis / norms))
+
+
+def mark_noise(basis: Array, spread: Array, mean: Array) -> Array:
+    """Marks the columns of the mixes that vary only by the rounding of their values."""
+    sizes = (
+        np.abs(basis[ROUNDING * np.abs(basis) @ np.hypot(spread, mean) > 1]) * spread
+    )
+    return np.asarray((sizes > 1e-4 * sizes.max(1, keepdims=True)).any(0))

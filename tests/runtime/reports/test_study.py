@@ -6,12 +6,14 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
+from diamond.dsl.vocabulary import Cox, Linear
 from diamond.runtime.inference.sums import Findings
 from diamond.runtime.monitoring import plot
 from diamond.runtime.reports.sections import format_section
 from diamond.runtime.reports.study import describe_findings
 from diamond.runtime.sums.contract import Columns
 from diamond.runtime.sums.inference import tabulate_coefficients
+from tests.helpers.survival import TRIAL, fit_study, make_trial
 
 ODD = r"_$\frac$"  # Matplotlib would drop it from a legend, or fail to typeset it.
 
@@ -30,7 +32,8 @@ def regress(name=ODD):
     names = ["(intercept)", name, "arm=placebo", "arm=drug", "arm=unused"]
     values, errors = np.array([[-1, 0.002, 0, np.log(2), 0], [1, 1e-4, 0, 0.5, 0]])
     return describe(
-        table=tabulate_coefficients(names, values, errors, ratio="odds_ratio")
+        table=tabulate_coefficients(names, values, errors, ratio="odds_ratio"),
+        references=[{"column": "arm=placebo"}],
     )
 
 
@@ -125,3 +128,14 @@ def test_a_withheld_count_has_no_total():
     section = describe(flow=make_records(keys, (0, None, 0, None, 5), (1, 16, 0, 9, 7)))
     assert section.table[-1] == ["all", "-", "0", "-", "12"]
     assert "withheld" in section.notes[0]
+
+
+@pytest.mark.parametrize("kind", [Linear, Cox])
+def test_a_first_level_without_rows_is_not_called_the_reference(kind):
+    x, days, event = make_trial()
+    kept = x[:, 1] == 0
+    fit = fit_study(kind(), x[kept], days[kept], event=event[kept], columns=TRIAL)
+    tables = {"table": fit.model.tabulate(fit.params)}
+    tables |= fit.model.tabulate_more(fit.params)
+    section = next(describe_findings(Findings(tables, TRIAL, [])))
+    assert [row[3] for row in section.table[-3:-1]] == ["not estimated", "reference"]

@@ -9,6 +9,7 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import DataError
 from diamond.runtime.training.session import open_session
+from tests.helpers.cohorts import Tables
 from tests.helpers.islands import fp64 as fp64
 
 pytestmark = pytest.mark.usefixtures("fp64")
@@ -100,3 +101,28 @@ def test_a_model_needs_three_rows_for_each_coefficient(tmp_path):
     with pytest.raises(DataError, match="site 1 has 20 rows for 7 coefficients"):
         open_study(tmp_path, model, "target = days; inputs = [age]", count=20)
     assert open_study(tmp_path, model, "target = days; inputs = [age]", count=21).passes
+
+
+def test_too_few_clusters_are_refused_before_the_first_pass(tmp_path):
+    study = tmp_path, "logistic { errors = clustered }", f"{DATA}; group = stage"
+    with pytest.raises(DataError, match="site 0 has fewer than the 5 groups"):
+        open_study(*study, count=128)
+    assert open_study(*study, count=128, policy="rows = 2").passes
+
+
+@pytest.mark.parametrize(
+    ("model", "copies", "cell"),
+    [
+        ("linear { }", 0, "`dose=3`"),
+        ("describe { by = arm }", 9, "`arm=a` with `dose=3`"),
+        ("linear { terms = [powers(column = dose, degree = 2)] }", 9, "`arm=a` with"),
+    ],
+)
+def test_sums_of_squares_count_the_rows_of_three_values(tmp_path, model, copies, cell):
+    tables, doses = Tables(tmp_path), [1, 1, 2, 2] * 9 + [3] * (1 + copies)
+    arms = "ab" * 18 + "a" + "b" * copies
+    for name in ("t0.csv", "t1.csv"):
+        tables.write(name, dose=doses, arm=arms, y=range(1, 1 + len(arms)))
+    text = tables.write_scheme("categories = [arm]; partition = files", model)
+    with pytest.raises(DataError, match=f"in the cell of {cell}"):
+        open_session(load_text(text + "\npolicy { }")[0], tmp_path, engine=None)

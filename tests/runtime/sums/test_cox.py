@@ -78,11 +78,19 @@ def test_results_are_in_the_columns_own_units():
     assert_allclose(ours.model.predict(ours.params, x), X @ coefficients, atol=1e-7)
 
 
-def test_a_step_that_overshoots_is_halved():
+def test_a_step_that_overshoots_is_shortened():
     x = np.isin(INDEX, [0, 1, 3])[:, None] * 1.0
     ours = fit(x, 1.0 * INDEX, event=INDEX >= 0)
-    assert_allclose(ours.history[1]["weights"], ours.history[0]["weights"] / 2)
+    assert 0 < ours.history[1]["weights"][1] <= ours.history[0]["weights"][1] / 2
     assert_allclose(ours.column("coefficient"), 6.39898857613, 1e-8)
+
+
+@pytest.mark.parametrize("errors", ["classical", "robust"])
+def test_powers_of_a_year_fit_as_those_near_zero(errors):
+    years = INDEX[:, None] % 17 - 8.0
+    near, far = (fit((years + x) ** [1, 2, 3], DAYS, errors) for x in (0, 2012))
+    for key in ("coefficient", "standard_error"):  # A shift keeps the leading term.
+        assert_allclose(far.column(key)[-1], near.column(key)[-1], 1e-8)
 
 
 def test_a_constant_column_has_no_estimate():

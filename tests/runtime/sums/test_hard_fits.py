@@ -128,17 +128,11 @@ CLUSTERED = Poisson(errors="clustered")
 @pytest.mark.parametrize(
     ("term", "y", "options", "message"),
     [
-        (
-            CLUSTERED,
-            1.0,
-            {"roles": {"cluster": INDICES % 4}, "min_rows": 5},
-            "5 groups",
-        ),
         (CLUSTERED, 1.0, {"roles": {"cluster": INDICES * 0}}, "but there is one"),
         (Poisson(), 0.0, {}, "0 in all training rows"),
         (Poisson(), -1.0, {}, "negative count"),
         (Poisson(), 1.0, {"roles": {"offset": INDICES}}, "as `exposure`"),
-        (Logistic(auroc=True), INDICES < 4, {"min_rows": 5}, "5 rows of a class"),
+        (Logistic(auroc=True), INDICES < 4, {"min_rows": 5}, "5 rows of a group"),
         (Logistic(firth=True), INDICES % 3, {}, "not built yet for the 3 classes"),
         (Logistic(), INDICES % 3, {"roles": {"offset": INDICES}}, "an offset is not"),
         (Logistic(baseline="a"), INDICES % 3, {}, "are `0`, `1` and `2`"),

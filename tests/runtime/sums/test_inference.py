@@ -84,13 +84,14 @@ def test_offsets_intercepts_and_the_fit(sm, kind, intercept, width, has_offset):
             "deviance": theirs.ssr,
             "r_squared": theirs.rsquared,
             "adjusted_r_squared": theirs.rsquared_adj,
-            # R also counts the variance. Plain `linear` lacks a sum for weights.
-            "aic": None if intercept else theirs.aic + 2,
+            "aic": theirs.aic + 2,  # R also counts the variance.
         }
     else:
         null = theirs.family.deviance(y, theirs.family.fitted(offset), weights)
         if intercept:
             null = judge(sm, term, x[:, :0], y, weights, offset).deviance
+        if intercept and has_offset and kind is Logistic:  # It would take a fit.
+            null = None
         expected = {"deviance": theirs.deviance, "null_deviance": null}
         expected |= {"aic": theirs.aic, "log_likelihood": theirs.llf}
     for name, value in expected.items():
@@ -98,8 +99,16 @@ def test_offsets_intercepts_and_the_fit(sm, kind, intercept, width, has_offset):
         assert ours.measures[name] == close
 
 
-def test_the_likelihood_of_least_squares_without_weights(sm):
-    data = load("longley", Linear)
+def test_the_errors_of_a_plain_logistic_are_those_at_the_solution(sm):
+    random = np.random.default_rng(62)
+    x = random.lognormal(0, 2, (60, 3))
+    data = x, 1 * (x @ [0.1, -0.1, 0] > random.logistic(size=60)), np.ones(60)
+    assert_agrees(study(Logistic(), *data), judge(sm, Logistic(), *data))
+
+
+@pytest.mark.parametrize("weights", [(1.0, 1.0), (0.5, 1.5)])
+def test_the_likelihood_of_least_squares_with_a_mean_weight_of_1(sm, weights):
+    data = *load("longley", Linear)[:2], np.tile(weights, 8)
     ours = study(Linear(), *data).measures["log_likelihood"]
     assert ours == pytest.approx(judge(sm, Linear(), *data).llf, 1e-9)
 
@@ -153,7 +162,7 @@ def test_an_older_run_shows_only_what_it_stored():
     older = ours._replace(params=ours.params | gained)
     assert_allclose(older.column("standard_error"), ours.column("standard_error"))
     assert np.isnan(older.column("p_value")).all()
-    assert list(older.model.tabulate_more(older.params)) == ["notes"]
+    assert list(older.model.tabulate_more(older.params)) == ["notes", "references"]
 
 
 def test_a_run_that_was_cut_short_passes_no_errors_off_as_robust():

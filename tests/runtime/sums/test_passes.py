@@ -158,7 +158,12 @@ def test_an_interrupted_run_resumes_to_the_same_bits_and_then_stays(tmp_path):
     write_sites(tmp_path, ROWS, 2)
     text, watcher = write_scheme(), Watcher()
     whole = train(tmp_path, text, "whole")
-    watcher.at[2] = lambda: signal.raise_signal(signal.SIGTERM)
+
+    def interrupt():
+        signal.raise_signal(signal.SIGTERM)
+        watcher.wait_for("SIGTERM: stopping")  # Another thread takes the signal.
+
+    watcher.at[2] = interrupt
     with pytest.raises(RunInterruptedError, match="after step 2"):
         train(tmp_path, text, progress=watcher)
     assert read_status(tmp_path / "run").state == "stopped"

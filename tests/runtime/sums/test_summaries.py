@@ -12,6 +12,7 @@ from diamond.runtime.sums import passes
 from diamond.runtime.sums.bins import pool_counts
 from diamond.runtime.sums.contract import FitError, Sums
 from diamond.runtime.sums.joined import join_sums
+from tests.helpers.regressions import make_rows
 from tests.helpers.survival import TRIAL, fit_study, make_trial, read_table
 
 X, DAYS, EVENT = make_trial()
@@ -109,7 +110,7 @@ def test_a_description_is_in_the_columns_own_units():
         assert_allclose(age["standard_deviation"], 3 * X[own, 0].std(ddof=1))
         assert_allclose(cells["days", None, group]["mean"], DAYS[own].mean())
         assert_allclose(cells[None, None, group]["share"], own.mean())
-        assert cells["(event)", "yes", group]["rows"] == EVENT[own].sum()
+        assert cells["events", "", group]["rows"] == EVENT[own].sum()
 
 
 def test_a_description_by_class_says_that_it_is_weighted():
@@ -148,7 +149,7 @@ def test_a_part_sees_no_sample_and_rests_once_it_is_done():
 
     main = count_to(5, [])._replace(is_rough=lambda params: params["n"] < 2)
     other = count_to(1, seen := [])._replace(needs_whole_site=lambda params: True)
-    joined = join_sums(main, {"other": other})
+    joined = join_sums(main, "other", other)
     joined.statistics(params := joined.init(0), "shapes")
     for index in range(5):
         assert joined.needs_whole_site(params) == (index == 2)
@@ -185,3 +186,24 @@ def test_a_run_does_not_depend_on_chunks_or_devices(devices, tmp_path, monkeypat
         ours = diamond.tabulate(tmp_path / "run", name)
         theirs = expected.model.tabulate_more(expected.params)[name]
         assert_allclose(*([row[key] for row in each] for each in (ours, theirs)))
+
+
+def test_the_loss_is_still_sent_while_only_a_summary_goes_on():
+    x, days, event = make_trial()
+    ours = fit(Cox(also=(Describe(),)), x, days, event=event, site=0)
+    rows = make_rows(x, days, np.ones(len(x)), event=1.0 * event)
+    loss = ours.model.statistics(ours.params, rows)["loss"]
+    assert_allclose(-loss, read_table(ours, "fit")["log_likelihood"])
+
+
+def test_intervals_allow_for_the_rows_that_a_policy_moves():
+    exact, pooled = fit(CURVES), fit(CURVES, min_rows=5)
+    for group in "abc":
+        lower, upper = (read_curve(pooled, key, group) for key in ("lower", "upper"))
+        survival = read_curve(exact, "survival", group)[: len(lower)]
+        assert ((lower <= survival) & (survival <= upper)).all()
+
+
+def test_the_groups_are_not_described_by_their_own_column():
+    table = read_table(fit(Describe(by="arm")), "description")
+    assert {row["column"] for row in table} == {None, "age", "days", "events"}
