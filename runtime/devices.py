@@ -220,8 +220,13 @@ def limit_kept_memory(num_frozen_parameters: int) -> None:
     then holds several.
     """
     if num_frozen_parameters > LARGE_BASE:
-        # An old glibc refuses the first, and then gets no second.
-        _set_malloc({_MMAP_THRESHOLD: MAX_BLOCK_BYTES, _MMAP_MAX: 2**16})
+        return_large_blocks(MAX_BLOCK_BYTES)
+
+
+def return_large_blocks(min_bytes: int) -> None:
+    """Exempts blocks of at least `min_bytes` from `keep_memory`."""
+    # An old glibc refuses the first, and then gets no second.
+    _set_malloc({_MMAP_THRESHOLD: min_bytes, _MMAP_MAX: 2**16})
 
 
 def _set_malloc(settings: dict[int, int]) -> bool:

@@ -110,7 +110,6 @@ def _count_trips(
         pieces = Pieces([(kind, False, ())] * len(layouts), layouts, axis.size)
         up += map(_count_piece, pieces.sent)
         down += map(_count_piece, pieces.received)
-        down.append(_count_header(Message({"kind": "results"})))
     return _add_network(up, down)
 
 

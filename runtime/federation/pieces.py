@@ -19,7 +19,12 @@ from diamond.runtime.islands.messages import DTYPES, Array, Layouts
 
 PIECE = "piece"  # the kind of their messages, in both directions
 # A piece costs about 150 bytes of headers, and the first one is not overlapped.
-MIN_PIECE_BYTES, MAX_PIECES = 4096, 16
+MIN_PIECE_BYTES, NUM_PIECES = 4096, 16
+# It also costs the coordinator a millisecond. Pieces below this size are worth that
+# only on the thin links for which exchanges are compressed.
+SMALL_BYTES = 2**15
+# The coordinator holds a piece of every site at once, so more sites get smaller ones.
+LARGE_BYTES, PIECES_PER_SITE = 2**17, 8
 
 SHARED_KINDS = ("all-reduce", "all-gather")  # Every site gets the same result.
 _HAS_ROW_PER_TARGET = ("all-to-all", "reduce-scatter")
@@ -50,9 +55,9 @@ class Pieces:
         kinds: The kind of each collective.
 
     Example:
-        >>> pieces = Pieces([("all-to-all", False, ())], [("uint8", (4, 2000))], 4)
-        >>> pieces.sent
-        [[('uint8', (3, 1366))], [('uint8', (3, 634))]]
+        >>> pieces = Pieces([("all-to-all", False, ())], [("uint8", (4, 32000))], 4)
+        >>> len(pieces.sent), pieces.sent[0]
+        (16, [('uint8', (3, 2000))])
     """
 
     def __init__(
@@ -74,7 +79,8 @@ class Pieces:
             DTYPES[dtype].itemsize * max(up, down, 1)
             for (dtype, _), up, down in zip(layouts, rows_up, rows_down, strict=True)
         ]
-        self._spans = _cut(self._widths, column_bytes)
+        capacity = self._choose_capacity(column_bytes)
+        self._spans = _cut(self._widths, column_bytes, capacity)
         self.sent, self.received = map(self._list_layouts, (rows_up, rows_down))
         self.shared: Layouts = [
             (dtype, (group_size if kind in _HAS_ROW_PER_SOURCE else 1, width))
@@ -153,6 +159,18 @@ class Pieces:
                     by_op[op][:, cut] = np.vstack([own, reply]) if is_stacked else reply
         return results
 
+    def _choose_capacity(self, column_bytes: Sequence[int]) -> int:
+        """Returns the bytes of a piece."""
+        total = sum(
+            w * size for w, size in zip(self._widths, column_bytes, strict=True)
+        )
+        is_compressed = any(kind in _HAS_ROW_PER_SOURCE for kind in self.kinds)
+        least = (
+            MIN_PIECE_BYTES if is_compressed and total > SMALL_BYTES else SMALL_BYTES
+        )
+        most = max(LARGE_BYTES, total / (PIECES_PER_SITE * self._size))
+        return math.ceil(min(max(total / NUM_PIECES, least), most))
+
     def _to_matrix(self, op: int, operand: Array) -> Array:
         rows = self._size if self.kinds[op] in _HAS_ROW_PER_TARGET else 1
         return operand.reshape(rows, self._widths[op])
@@ -164,10 +182,10 @@ class Pieces:
         ]
 
 
-def _cut(widths: Sequence[int], column_bytes: Sequence[int]) -> list[list[_Span]]:
+def _cut(
+    widths: Sequence[int], column_bytes: Sequence[int], capacity: int
+) -> list[list[_Span]]:
     """Fills piece after piece, so that few arrays appear in more than one."""
-    total = sum(w * size for w, size in zip(widths, column_bytes, strict=True))
-    capacity = max(MIN_PIECE_BYTES, math.ceil(total / MAX_PIECES))
     pieces: list[list[_Span]] = [[]]
     room = capacity
     for op, (width, size) in enumerate(zip(widths, column_bytes, strict=True)):

@@ -2,7 +2,7 @@
 
     site sends      coordinator replies
     PIECE           PIECE, as soon as the whole group has sent this one
-    its last PIECE  "results" without arrays, or "regroup" or "rollback"
+    its last PIECE  "results" with the last piece, or "regroup" or "rollback"
 
 Members and `RoundCoordinator` see a CONTRIBUTE message and its reply, as ever. A site
 uses the pieces only once "results" confirms them, so the coordinator's decisions hold.
@@ -10,14 +10,20 @@ uses the pieces only once "results" confirms them, so the coordinator's decision
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
+import numpy as np
+
+from diamond.runtime.federation.backlog import Backlog
 from diamond.runtime.federation.guard import list_layouts, require
 from diamond.runtime.federation.pieces import PIECE, Pieces
 from diamond.runtime.islands.coordination import Replies
 from diamond.runtime.islands.messages import Array, Message
 from diamond.runtime.islands.rounds.protocol import CONTRIBUTE, Instruction
 from diamond.runtime.islands.transports.interface import Link
+
+WAITING_BYTES = 16 * 2**20  # of memory, for the pieces that await those of slower sites
 
 
 class PiecewiseLink:
@@ -49,15 +55,16 @@ class PiecewiseLink:
         if self._open is not None:
             (pieces, operands, position), self._open = self._open, None
             replies: list[Sequence[Array]] = []
-            while message.kind == PIECE:
+            while message.kind in (PIECE, "results"):
                 expected = pieces.received[len(replies) :][:1]
                 require(expected == [list_layouts(message)], "a mean of other shapes")
                 replies.append(message.arrays)
+                if message.kind == "results":
+                    is_whole = len(replies) == len(pieces.received)
+                    require(is_whole, "a mean of other shapes")
+                    results = pieces.join(replies, operands, position)
+                    return Message(message.header, results)
                 message = self._link.receive()
-            if message.kind == "results":
-                is_whole = len(replies) == len(pieces.received) and not message.arrays
-                require(is_whole, "a mean of other shapes")
-                return Message(message.header, pieces.join(replies, operands, position))
         if message.kind in ("train", "regroup"):
             self._instruction = message.header
         return message
@@ -68,21 +75,31 @@ class _Upload:
     pieces: Pieces
     instruction: Instruction
     is_last: bool  # of the batches of its step
-    received: list[Sequence[Array]] = field(default_factory=list)
+    backlog: Backlog  # the pieces that are not answered yet
+    num_received: int = 0
+    num_bytes: int = 0
+    latest_reply: Sequence[Array] = ()
+    answered: list[Sequence[Array]] = field(default_factory=list)  # beside `replies`
     replies: list[Sequence[Array]] | None = None  # only if its means are wanted
 
 
 class Relay:
-    """The coordinator's side, which takes only pieces of the expected layouts."""
+    """The coordinator's side, which takes only pieces of the expected layouts.
 
-    def __init__(self) -> None:
+    Args:
+        folder: Where pieces wait beyond `WAITING_BYTES`.
+    """
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self._folder = folder
         self._uploads: dict[int, _Upload] = {}  # by member
 
     def expect(
         self, member: int, pieces: Pieces, instruction: Instruction, *, is_last: bool
     ) -> None:
         """Awaits a member's pieces for the group and attempt of `instruction`."""
-        self._uploads[member] = _Upload(pieces, instruction, is_last)
+        backlog = Backlog(WAITING_BYTES // len(instruction.group), self._folder)
+        self._uploads[member] = _Upload(pieces, instruction, is_last, backlog)
 
     def watch(self, member: int) -> None:
         """Keeps the means of the batch that the first member of a group now owes."""
@@ -93,11 +110,16 @@ class Relay:
         upload = self._uploads[member]
         if upload.replies is None:
             return []
-        return upload.pieces.join_shared(upload.received, upload.replies)
+        return upload.pieces.join_shared(upload.answered, upload.replies)
+
+    def confirm(self, member: int) -> Message:
+        """Returns the "results" of a complete batch."""
+        return Message({"kind": "results"}, self._uploads[member].latest_reply)
 
     def forget(self, member: int) -> None:
         """Drops the pieces of a member that has been answered or lost."""
-        self._uploads.pop(member, None)
+        if upload := self._uploads.pop(member, None):
+            upload.backlog.close()
 
     def add(self, member: int, piece: Message) -> tuple[Replies, Message | None]:
         """Takes a member's next piece.
@@ -109,8 +131,10 @@ class Relay:
         if (upload := self._uploads.get(member)) is None:  # It has not awaited a state.
             return [], None
         pieces, given = upload.pieces, upload.instruction
-        index = len(upload.received)
-        upload.received.append(piece.arrays)
+        index = upload.num_received
+        upload.num_received += 1
+        upload.num_bytes += sum(array.nbytes for array in piece.arrays)
+        upload.backlog.append(piece)
 
         # A late member may still be sending for an earlier attempt or another group.
         arrived = {
@@ -118,19 +142,21 @@ class Relay:
             for m, other in self._uploads.items()
             if other.instruction.attempt == given.attempt
             and other.instruction.group == given.group
-            and len(other.received) > index
+            and other.num_received > index
         }
         replies: Replies = []
         if len(arrived) == len(given.group):
             members = [arrived[rank] for rank in given.group]
-            uploads = [self._uploads[m].received[index] for m in members]
+            uploads = [self._uploads[m].backlog.pop().arrays for m in members]
             for m, arrays in zip(members, pieces.evaluate(index, uploads), strict=True):
                 replies.append((m, Message({"kind": PIECE}, arrays)))
+                self._uploads[m].latest_reply = arrays
                 if (watched := self._uploads[m].replies) is not None:
                     watched.append(arrays)
+                    self._uploads[m].answered.append(uploads[0])
 
-        if len(upload.received) < len(pieces.sent):
+        if upload.num_received < len(pieces.sent):
             return replies, None
-        # Without "ops" there is nothing left to evaluate. The arrays are only counted.
+        # Without "ops" there is nothing left to evaluate. The array is only counted.
         header = {"kind": CONTRIBUTE, "attempt": given.attempt, "last": upload.is_last}
-        return replies, Message(header, [x for part in upload.received for x in part])
+        return [], Message(header, [np.broadcast_to(np.uint8(), upload.num_bytes)])

@@ -137,6 +137,8 @@ class SiteTransport:
         owed = site.guest.owed
         if message.kind == "results" and site.attempt.rank == site.attempt.group[0]:
             self._record_means(member, site)
+        if message.kind == "results":
+            message = self._relay.confirm(member)
         if message.kind != "state":  # That one precedes the pieces of its round.
             self._relay.forget(member)
         if message.kind in ("train", "regroup"):
@@ -244,8 +246,9 @@ class SiteTransport:
 
     def _drop_hung_sites(self) -> None:
         # Heartbeats come from a thread of their own, and miss a hung device or disk.
+        now = self.now()
         for site in self._members.values():
-            if self.now() > site.asked_at + self._patience:
+            if now > site.asked_at + self._patience:
                 site.asked_at = math.inf
                 self._reception.drop(
                     site.guest, protocol.describe_silence(self._patience)

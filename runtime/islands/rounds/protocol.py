@@ -17,7 +17,7 @@ Any reply may be "rollback" instead. The member then discards its state and send
 """
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass, fields
 
 import numpy as np
 
@@ -137,7 +137,9 @@ def encode_instruction(
         arrays: Mean of the replicas, for a recipient that saves or evaluates.
         kind: "train" for a new round, or "regroup" to restart the collectives.
     """
-    return Message({"kind": kind, **asdict(instruction)}, arrays)
+    # `asdict` would copy the group rank by rank, for each of its members.
+    values = {x.name: getattr(instruction, x.name) for x in fields(Instruction)}
+    return Message({"kind": kind, **values}, arrays)
 
 
 def decode_instruction(message: Message) -> Instruction:

@@ -54,7 +54,7 @@ def test_the_estimate_is_what_a_member_sends_and_gets(tmp_path, monkeypatch, nam
             sent, received = list_on_the_wire(message)
             up.extend(sent)
             down.extend(received)
-        elif message.kind in ("done", "train", "results"):  # without the last model
+        elif message.kind in ("done", "train"):  # without the last model
             (up if message.kind == "done" else down).append(Message(message.header))
         return message
 
