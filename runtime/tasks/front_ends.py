@@ -18,7 +18,7 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.data import Digits, Images
 from diamond.dsl.vocabulary.imported import GRAPH_FILE
 from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
-from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
+from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -61,8 +61,10 @@ def describe_weights(model: object) -> dict[str, str]:
     return {"the initial weights (see `torch.manual_seed`)": f"{digest:08x}"}
 
 
-def convert_for_training(scheme: Scheme, parts: Any, has_own_data: bool) -> Any:
-    """Returns `UserParts` for JAX.
+def convert_for_training(
+    scheme: Scheme, parts: Any, has_own_data: bool, loss_code: Any
+) -> Any:
+    """Returns `UserParts` for JAX. `loss_code` is the loss as the user wrote it.
 
     Raises:
         ValueError: If the scheme or the optimizer cannot train a PyTorch model.
@@ -79,7 +81,7 @@ def convert_for_training(scheme: Scheme, parts: Any, has_own_data: bool) -> Any:
     is_torch_loss = is_torch_module(loss)
     if (is_live or is_imported) and loss is not None and not is_torch_loss:
         # Never by trying: `.var()` runs in both libraries, with different results.
-        packages = _list_packages(loss)
+        packages = _list_packages(loss_code)
         uses_jax = not packages.isdisjoint(("jax", "optax", "flax"))
         is_torch_loss = is_live if uses_jax == ("torch" in packages) else not uses_jax
     if not (is_live or is_torch_loss):
@@ -110,8 +112,6 @@ def convert_for_training(scheme: Scheme, parts: Any, has_own_data: bool) -> Any:
 
 def _list_packages(function: Any) -> set[str]:
     """Returns the packages that a function's own code imports, or names a member of."""
-    if isinstance(plugin := getattr(function, "__self__", None), PluginLoss):
-        function = plugin.function
     while isinstance(function := inspect.unwrap(function), functools.partial):
         function = function.func
     function = function if inspect.isroutine(function) else function.__call__

@@ -72,10 +72,11 @@ class UserParts:
         model, loss = imported if self.model is None else self.model, self.loss
         if model is None and isinstance(scheme.model, PluginModel):
             model = make_plugin_model(scheme.model, scheme.train.seed)
+        code = loss
         if loss is None and isinstance(scheme.train.loss, PluginLoss):
-            loss = scheme.train.loss.compute
+            loss, code = scheme.train.loss.compute, scheme.train.loss.function
         parts = replace(self, model=model, loss=loss)
-        return cast(UserParts, convert_for_training(scheme, parts, has_own_data))
+        return cast(UserParts, convert_for_training(scheme, parts, has_own_data, code))
 
     def make_task(
         self,
