@@ -67,6 +67,11 @@ def _find_problems(
         yield f"{name} has both codes and a unit", "give the numbers in `codes`"
     if not (column.factor and column.divisor):
         yield f"the `factor` or `divisor` of {name} is 0", "give the ratio of the units"
+    # Kept values stay text, and among decimal commas 1.125 would be read as 1,125.
+    numbers = (code.name for code in column.codes if isinstance(code.name, float))
+    if column.others == "keep" and any(number % 1 for number in numbers):
+        advice = "quote it, with the decimal mark of the file"
+        yield f"{name} gets a fraction beside the values that it keeps", advice
     codes = [own for code in column.codes for own in code.own]
     codes += column.missing_values
     if len(set(codes)) < len(codes):

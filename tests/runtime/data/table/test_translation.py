@@ -37,8 +37,8 @@ def read(tables, column, role, settings=""):
     return block.read_column("x").to_pylist()
 
 
-def open_site(tables, settings="", policy=None, blocks=""):
-    text = tables.write_scheme(f"partition = files\n{settings}") + f"\n{blocks}"
+def open_site(tables, settings="", policy=None, blocks="", model="linear { }"):
+    text = tables.write_scheme(f"partition = files\n{settings}", model) + f"\n{blocks}"
     options = {"log": tables.log.append, "policies": [policy] if policy else []}
     return open_scheme_data(load_text(text)[0], tables.folder, 0, 2, **options)
 
@@ -80,6 +80,17 @@ def test_a_renamed_factor_keeps_its_order(tables):
     with describe("missing_values = [b]"):
         data = open_site(tables, "categories = [x]; missing = drop")
     assert data.fingerprint.preprocessing["survey"].categories == (("c", "a"),)
+
+
+@pytest.mark.parametrize(
+    ("codes", "setting"),
+    [(FLAGS, ""), (FLAGS.replace("1", "dead"), "event_class = dead")],
+)
+def test_events_are_counted_in_the_studys_codes(tables, codes, setting):
+    tables.write("own.csv", Own="YNY", age=[5, 7, 6], y=[1, 2, 4])
+    with describe(codes):
+        data = open_site(tables, f"event = x\n{setting}", model="cox { }")
+    assert data.fingerprint.flow[0]["events"] == 2
 
 
 def test_conditions_see_the_sites_order_of_dates(tables):
@@ -148,6 +159,7 @@ def test_caches_and_digests_follow_the_description(tables, monkeypatch):
     [
         (f"{CODES}, factor = 2", "", "both codes and a unit"),
         (f"{CODES}, missing_values = [3]", "", "a code twice"),
+        ("codes = [code(name = 1.125, own = [low])], others = keep", "", "a fraction"),
         ("divisor = 0", "", "is 0"),
         ("), column(name = X", "", "described twice"),
         ("", "target = y", "no setting `target`"),
