@@ -35,6 +35,11 @@ from diamond.runtime.storage.sites import name_sites
     help="Fewest sites with which training starts and goes on; by default, all start "
     "it and a majority goes on.",
 )
+@click.option(
+    "--refit",
+    is_flag=True,
+    help="Fit a finished model that learns by sums again, on the sites' present rows.",
+)
 @options.heartbeat
 @click.option(
     "--patience",
@@ -53,6 +58,7 @@ def serve(
     listen: str,
     out: Path | None,
     min_sites: int | None,
+    refit: bool,
     heartbeat_timeout: int,
     patience: float,
     overrides: tuple[str, ...],
@@ -90,6 +96,7 @@ def serve(
         min_sites=min_sites,
         timeout=heartbeat_timeout,
         patience=patience,
+        refits=refit,
         plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
         log=open_tensorboard(run_dir / "tensorboard") if tensorboard else None,
     )

@@ -50,6 +50,10 @@ def list_disclosures(study: Study, statistics: Sequence[str] = ()) -> list[str]:
         "once, and passed on to the other sites": statistics or _WITHOUT_PREVIEW[:1],
         f"in {study.num_steps:,} steps, about {total} with headers, or more if other "
         "sites have more classes or categories": _describe_rounds(study),
+        "whenever it joins": [
+            "its statistics again, and whether its files have changed; the "
+            "difference from before shows the rows that have changed"
+        ],
         "if this site is asked": _describe_requests(study, inputs),
     }
     return [

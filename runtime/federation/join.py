@@ -260,6 +260,9 @@ class _Site:
         if self._file.accepted != _digest(text):
             self._file.result = None
         self._text, self._file.run = text, run
+        self._num_restarts = offer.header.get("restarts", 0)
+        if self._num_restarts != self._file.num_restarts:
+            self._study = self._file.result = None
 
     def _obtain_files(self, link: Link, scheme: Scheme) -> None:
         """Sees that the site has an imported model. No data has been opened yet."""
@@ -317,11 +320,16 @@ class _Site:
         )
         previews: list[Preview] = []
         link = ConsentLink(link, lambda scan: self._agree(scheme, previews[-1], scan))
-        study = setup.open_study(link, previews.append)
+        study, has_changed = setup.open_study(link, previews.append, self._file.salt)
         statistics = describe_statistics(scheme, study.session.data, has_digests=False)
         disclosures = list_disclosures(study, statistics)
         self._models = ModelStore(study, self._run, note, disclosures)
-        self._models.recover()
+        if self._num_restarts != self._file.num_restarts:
+            note("the study starts anew, on the data that the sites have now")
+            self._models.discard()
+            self._file.num_restarts = self._num_restarts
+            self._file.write(self._run.path)
+        self._models.recover(has_changed)
         self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)
         saved_step = max(self._run.list_saved_steps(), default=0)
         self._log = self._stack.enter_context(MetricsLog(self._run.metrics, saved_step))

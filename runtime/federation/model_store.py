@@ -1,16 +1,20 @@
 """The checkpoints of a site, and the final model at its coordinator."""
 
+import shutil
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
 from diamond.compiler.step.state import State
+from diamond.runtime.checkpoints import identity
+from diamond.runtime.data.dataset import CONTENTS_KEY
+from diamond.runtime.federation.growth import resize_meta
 from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import Array
 from diamond.runtime.islands.rounds.state_transfer import export_replica, import_replica
 from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
-from diamond.runtime.training.run_store import open_store
+from diamond.runtime.training.run_store import WAY_OUT, open_store
 
 # Keys in a checkpoint's metadata. See `record.py` for the first.
 HISTORY, IS_COMMON = "history", "is_common"
@@ -36,9 +40,31 @@ class ModelStore:
         self._store.allow_non_finite_of(study.init())
         self.checkpoints = self._store.checkpoints
 
-    def recover(self) -> None:
+    def discard(self) -> None:
+        """Deletes the checkpoints of a run that has gone back to its start."""
+        self.checkpoints.discard_after(-1)
+        self._forget_checksums()
+
+    def _forget_checksums(self) -> None:
+        shutil.rmtree(self._store.run.blocks, ignore_errors=True)
+
+    def recover(self, may_have_other_data: bool = False) -> None:
         """Cleans up after a crash, and checks the scheme, the data and the disk."""
-        self._store.recover(self._study.init)
+        store = self._store
+        store.latest_step = self.checkpoints.recover(self._study.init)
+        if store.latest_step is not None:
+            saved = self.checkpoints.metadata(store.latest_step)
+            saved = identity.migrate_digests(saved, store.fingerprint)
+            saved = resize_meta(saved, self._study.session.scheme, store.run.path)
+            fields = saved.get("fields", {})
+            updated = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
+            updated |= store.fingerprint.digests
+            if is_newer := may_have_other_data and updated != fields:
+                saved = saved | {"fields": updated}
+            identity.check_identity(saved, store.meta | {"way_out": WAY_OUT})
+            if is_newer:
+                self._forget_checksums()
+        store.load_checksums()
         self.checkpoints.check_free_space(self._program.abstract_state)
 
     def list_histories(self) -> list[list[Any]]:

@@ -1,7 +1,7 @@
 """Receives sites at the coordinator, up to the point where they are ready to train.
 
 The coordinator has no data, so it can only plan once the sites have described theirs.
-The first descriptions are final: a site that comes later gets the same answers.
+It compares their tables first. See `changes.py` for descriptions that come later.
 """
 
 import threading
@@ -12,7 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import Scheme, Table
+from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.imported import Listing
 from diamond.runtime.data.site_encodings import (
@@ -20,8 +22,10 @@ from diamond.runtime.data.site_encodings import (
     compare_encodings,
     has_scans,
 )
-from diamond.runtime.data.table.scans import align_scan, check_scan
-from diamond.runtime.federation import protocol, summaries
+from diamond.runtime.data.site_summaries import combine
+from diamond.runtime.data.table.comparison import MAX_LINES, WAY_OUT, compare_sites
+from diamond.runtime.data.table.scans import check_scan, compare_layouts
+from diamond.runtime.federation import changes, protocol, summaries
 from diamond.runtime.federation.expectations import (
     EXPECT_READY,
     Expectations,
@@ -52,6 +56,7 @@ class Guest:
         awaits: SCAN or SUMMARY, while it waits for the other sites' values.
         saved: Its `[step, history]` pairs, or None until it is ready.
         dropped_for: Why it was dropped, after which its messages are ignored.
+        warnings: What it will be told of its data, with the answers.
     """
 
     connection: int
@@ -60,6 +65,7 @@ class Guest:
     awaits: str | None = None
     saved: list[list[Any]] | None = None
     dropped_for: LossReason = ""
+    warnings: list[str] = field(default_factory=list)
 
 
 class Reception:
@@ -96,9 +102,10 @@ class Reception:
         self.record, self._run_dir, self._plugins = record, run_dir, dict(plugins)
         self._num_sites, self.num_to_start = scheme.mesh[0].size, num_to_start
         self._scheme, self.note = scheme, note
-        has_scan = has_scans(scheme)
+        has_scan, self._has_table = has_scans(scheme), isinstance(scheme.data, Table)
         kinds = [protocol.SCAN, protocol.SUMMARY] if has_scan else [protocol.SUMMARY]
-        self._questions = [Expected(kind, {"value": accept_any}) for kind in kinds]
+        fields = {"value": accept_any, "mark": lambda mark: type(mark) is str}
+        self._questions = [Expected(kind, fields) for kind in kinds]
         self._values: dict[str, dict[int, Any]] = {kind: {} for kind in kinds}
         self._deadlines: dict[str, float] = {}
         self._answers = dict(record.gathered)
@@ -171,11 +178,12 @@ class Reception:
                 if version != (own := protocol.read_version()):
                     raise ValueError(f"has another version of Diamond: install {own}")
                 self.note(f"site {guest.site} has connected")
-                again = [EXPECT_READY] if self.record.gathered else []
+                again = [EXPECT_READY] if protocol.SUMMARY in self._answers else []
                 guest.owed.expect_one_of(self._questions[0], *again)
                 header: dict[str, Any] = {"kind": protocol.SCHEME}
                 header |= {"text": self.record.scheme, "run": self.record.run}
                 header["format"] = self.record.format
+                header["restarts"] = self.record.num_restarts
                 if self.listing:
                     header["model"] = self.listing
                     guest.owed.allow(expect_fetch(self.listing))
@@ -187,35 +195,98 @@ class Reception:
                 guest.owed.allow(expect_fetch(self.listing, piece.header["token"]))
                 self.send(guest, piece)
             case {"kind": protocol.SCAN | protocol.SUMMARY as kind, "value": value}:
-                self._check_value(kind, guest.site, value)
+                self._take_value(guest, kind, value, message.header["mark"])
                 self._values[kind][guest.site], guest.awaits = value, kind
                 self._note_missing(kind)
             case _:
                 return False
         return True
 
-    def _check_value(self, kind: str, site: int, value: Any) -> None:
-        others = dict(enumerate(self._answers.get(kind, ()))) or {
-            other: x for other, x in self._values[kind].items() if other != site
-        }
+    def _take_value(self, guest: Guest, kind: str, value: Any, mark: str) -> None:
+        """Records a description, or raises `ValueError` or `RestartError`."""
+        record, site, config = self.record, guest.site, self._scheme.data
+        self._check_form(kind, value)
+        is_scan = kind == protocol.SCAN
+        latest, own = (record.scans, value) if is_scan else (record.marks, mark)
+        change = self._find_change(kind, site, latest.get(str(site)), own)
+        if change and record.result is not None:
+            self._warn(guest, f"{change}, but the run has ended without that")
+            return
+        if change == changes.CHANGED and changes.must_restart(self._scheme, record):
+            record.add_change(site, change)
+            record.restart()
+            self.save_record()
+            raise changes.RestartError(f"site {site} {change}", self.hub.port)
+        self._check_fit(kind, site, value)
+        if change and is_scan and isinstance(config, Table):
+            first = self._answers[kind]
+            for phrase in [*changes.review_table(config, first, record, site, value)]:
+                self._warn(guest, phrase)
+        if change:
+            record.add_change(site, change)
+            self._warn(guest, f"{change}; the run keeps its scaling and levels")
+        latest[str(site)] = own
+        if record.gathered:
+            self.save_record()
+
+    def _find_change(self, kind: str, site: int, before: Any, now: Any) -> str | None:
+        is_settled = kind in self._answers or self.record.saved
+        if not (is_settled and has_private_files(self._scheme)) or before is None:
+            return None
+        if not before:
+            return changes.ADDED
+        # A stored scan lacks the last entries.
+        return None if before == now[: len(before)] else changes.CHANGED
+
+    def _warn(self, guest: Guest, phrase: str) -> None:
+        if (text := clean_text(f"site {guest.site} {phrase}")) not in guest.warnings:
+            guest.warnings.append(text)
+            self.note(f"warning: {text}")
+
+    def _check_form(self, kind: str, value: Any) -> None:
         if kind == protocol.SUMMARY:
             summaries.check_summary(value, self._scheme)
-            for other, summary in others.items():
-                if difference := summaries.find_difference(value, summary, other):
-                    raise ValueError(difference)
             return
-        is_table = isinstance(self._scheme.data, Table)
         try:
-            (check_scan if is_table else check_encoding)(value)
+            (check_scan if self._has_table else check_encoding)(value)
         except ValueError as error:
             raise ValueError("sent malformed statistics") from error
-        if not is_table and (difference := compare_encodings(value, others)):
-            raise ValueError(difference)
-        for other, (layout, *_) in others.items():
-            if is_table and align_scan(value, layout)[0] != layout:
-                raise ValueError(
-                    f"has other columns than site {other}: {value[0]}, not {layout}"
-                )
+
+    def _check_fit(self, kind: str, site: int, value: Any) -> None:
+        answers = self._answers.get(kind, ())
+        others = {other: x for other, x in enumerate(answers) if x} or {
+            other: x for other, x in self._values[kind].items() if other != site
+        }
+        for other, theirs in others.items():
+            if kind == protocol.SUMMARY:
+                difference = summaries.find_difference(value, theirs, other)
+            elif self._has_table:
+                difference = compare_layouts(value, theirs[0], other)
+            else:
+                difference = compare_encodings(value, {other: theirs})
+            if difference:
+                raise ValueError(difference)
+        if kind != protocol.SUMMARY:
+            return
+        limit = combine(answers)[1] if answers else self.record.meta.get("classes")
+        if limit and (value["classes"] or 0) > limit:
+            raise ValueError("has a class that the run began without: start anew")
+
+    def _compare_tables(self) -> bool:
+        """Drops the sites that mean other things, and returns whether none does."""
+        scans = self._values[protocol.SCAN]
+        grave = compare_sites(dict(sorted(scans.items())), self._scheme.data, self.note)
+        for difference in grave[:MAX_LINES]:
+            self.note(str(difference))
+        for site in {difference.site for difference in grave}:
+            del scans[site]
+            phrases = "; ".join(x.phrase for x in grave if x.site == site)
+            for guest in [x for x in list(self.guests.values()) if x.site == site]:
+                guest.awaits = None
+                self.drop(guest, f"{clean_text(shorten(phrases, 300))}: {WAY_OUT}")
+        if grave:
+            self._note_missing(protocol.SCAN)
+        return not grave
 
     def _note_missing(self, kind: str) -> None:
         missing = [s for s in range(self._num_sites) if s not in self._values[kind]]
@@ -231,10 +302,13 @@ class Reception:
                 if guest.awaits == kind:
                     guest.awaits = None
                     guest.owed.expect([then])
-                    values = self._answers[kind]
-                    self.send(
-                        guest, Message({"kind": protocol.GATHERED, "values": values})
-                    )
+                    changed = {change["site"] for change in self.record.changes}
+                    header = {"kind": protocol.GATHERED, "values": self._answers[kind]}
+                    remarks = {
+                        "warnings": guest.warnings,
+                        "has_changed": guest.site in changed,
+                    }
+                    self.send(guest, Message(header | remarks))
 
     def _close_question(self, kind: str) -> bool:
         """Fixes the answer once all sites have sent a value, or enough have waited."""
@@ -249,12 +323,20 @@ class Reception:
         deadline = self._deadlines.setdefault(kind, now + STARTUP_GRACE_SECONDS)
         if not is_complete and now < deadline:
             return False
+        sites = range(self._num_sites)
+        if kind == protocol.SCAN:
+            if self._has_table and len(values) > 1 and not self._compare_tables():
+                del self._deadlines[kind]
+                return False
+            self.record.scans = {str(s): values.get(s, []) for s in sites}
+            # The other sites have no use for a profile.
+            values = {site: scan[:3] for site, scan in values.items()}
+        elif not self.record.saved:
+            self.record.marks |= {str(s): "" for s in sites if s not in values}
         substitute = values[min(values)]
         if kind == protocol.SUMMARY:  # A report must not show it as the absent site's.
             substitute = {key: x for key, x in substitute.items() if key != FLOW}
-        self._answers[kind] = [
-            values.get(s, substitute) for s in range(self._num_sites)
-        ]
+        self._answers[kind] = [values.get(s, substitute) for s in sites]
         if kind == protocol.SUMMARY:
             self.record.gathered = self._answers
             self.save_record()

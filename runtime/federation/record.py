@@ -7,7 +7,7 @@ random *history*, and a checkpoint counts only with the history that is recorded
 
 import json
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
@@ -20,6 +20,7 @@ from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 RECORD_FILE, MAX_RECORD_BYTES = "sites/record.json", 2**28
 SITE_FILE, MAX_SITE_BYTES = "site.json", 2**24
+CHANGE = "site {site} {what}, which counts from step {step:,} on"
 T = TypeVar("T")
 
 
@@ -38,6 +39,11 @@ class Record:
         served: The sites that have the model of `result`.
         format: The run format by whose rules the sites have described their data.
         left_out: The batches that `non_finite` has skipped.
+        scans: Each site's latest scan by its index, empty if the run began without it.
+        marks: The same for `mark_data`.
+        changes: For each site that was added or has changed its data: the `site`,
+            `what` happened, and the `step` after which it counts, or None until then.
+        num_restarts: How often the run has gone back to describing the data.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -50,6 +56,35 @@ class Record:
     served: list[int] = field(default_factory=list)
     format: int = 2  # whose records lack the key
     left_out: list[int] = field(default_factory=list)
+    scans: dict[str, Any] = field(default_factory=dict)
+    marks: dict[str, str] = field(default_factory=dict)
+    changes: list[dict[str, Any]] = field(default_factory=list)
+    num_restarts: int = 0
+
+    def __post_init__(self) -> None:
+        if not self.scans:  # Version 1 has only the answers.
+            scans = enumerate(self.gathered.get("scan", ()))
+            self.scans = {str(site): scan for site, scan in scans}
+
+    def restart(self) -> None:
+        """Forgets the sites' descriptions, and all that was trained with them."""
+        self.gathered, self.scans, self.marks = {}, {}, {}
+        self.saved, self.left_out, self.result = [], [], None
+        self.num_restarts += 1
+
+    def add_change(self, site: int, what: str) -> None:
+        """Records a change, unless the site has not trained since its last one."""
+        if not any(x["site"] == site and x["step"] is None for x in self.changes):
+            self.changes.append({"site": site, "what": what, "step": None})
+
+    def date_changes(self, sites: Sequence[int], step: int) -> list[str]:
+        """Notes that sites train from `step` on, and describes the changes it dates."""
+        changes = [x for x in self.changes if x["site"] in sites]
+        # A rollback brings a change forward.
+        changes = [x for x in changes if x["step"] is None or x["step"] > step]
+        for change in changes:
+            change["step"] = step
+        return [*map(CHANGE.format_map, changes)]
 
     def add_saved(self, step: int, history: str, best_step: int | None) -> None:
         """Records a checkpoint, and forgets those that the sites delete for it."""
@@ -85,12 +120,16 @@ class SiteFile:
         bytes: What has left the site in this run, over all its starts.
         accepted: Digest of the scheme that the site has agreed to.
         result: The run's result as JSON, once the site has the model.
+        salt: The secret of `mark_data`.
+        num_restarts: That of the `Record` to which the site's checkpoints belong.
     """
 
     run: str = ""
     bytes: int = 0
     accepted: str = ""
     result: dict[str, Any] | None = None
+    salt: str = field(default_factory=secrets.token_hex)
+    num_restarts: int = 0
 
     def __post_init__(self) -> None:
         check_type(int, self.bytes)

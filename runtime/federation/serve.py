@@ -14,13 +14,17 @@ from typing import Any
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.checkpoints import identity
 from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import format_2
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import model_transfer, protocol
+from diamond.runtime.federation.changes import RestartError
+from diamond.runtime.federation.growth import add_sites, resize_meta
 from diamond.runtime.federation.handover import Handover
+from diamond.runtime.federation.network.addresses import parse_address
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.reception import Reception
@@ -63,6 +67,7 @@ class ServeOptions:
         patience: Seconds after which a site that is alive but owes an answer is lost.
         plugins: Result of `digest_plugins`.
         log: Receives the numbers of each record in the metrics log.
+        refits: Whether a finished model that learns by sums is fitted again.
     """
 
     root: Path
@@ -73,6 +78,7 @@ class ServeOptions:
     patience: float = math.inf
     plugins: Mapping[str, str] = field(default_factory=dict)
     log: MetricsCallback | None = None
+    refits: bool = False
 
 
 def serve_sites(
@@ -86,6 +92,21 @@ def serve_sites(
         RunInterruptedError: If a signal stopped the run before its last step.
     """
     check_site_scheme(scheme)
+    if options.refits and not find_regime(scheme.model).step_reads_all_rows:
+        raise SetupError("--refit is for learning by sums: raise `steps` to train on")
+    while True:
+        try:
+            return _serve(scheme, options, progress)
+        except RestartError as error:  # The sites dial again, as after any restart.
+            cause, port = error.args
+            progress.note(f"{cause}; all sites describe their data anew, for step 0")
+            address = parse_address(options.listen)._replace(port=port)
+            options = replace(options, listen=str(address))
+
+
+def _serve(
+    scheme: Scheme, options: ServeOptions, progress: Progress
+) -> tuple[Study, TrainingResult]:
     num_sites = scheme.mesh[0].size
     min_sites = _choose_min_sites(scheme, options.min_sites)
     num_to_start = options.min_sites or num_sites
@@ -121,7 +142,7 @@ def serve_sites(
         progress.note(f"listening on {options.listen} for {num_sites} sites; {advice}")
         if not record.gathered:
             run.write_info(scheme.name, num_members=num_sites)
-        while not record.gathered:
+        while protocol.SUMMARY not in record.gathered:
             if signals:
                 raise RunInterruptedError("stopped before the first step", signals[0])
             reception.receive(POLL_SECONDS)
@@ -169,21 +190,24 @@ def _open_record(
     record = read_record(run.path)
     if not record.scheme and run.list_saved_steps():
         raise SetupError(f"{run.path} has a run that was not served; {WAY_OUT}")
+    refits = options.refits and record.result is not None
+    num_described = len(record.gathered.get(protocol.SUMMARY, ()))
+    if record.saved and num_described != scheme.mesh[0].size:
+        add_sites(record, scheme, run.path)
     if text != record.scheme:
         record.scheme, record.result = text, None
         if not record.saved:
             record.gathered = {}
-    if not record.gathered:
-        record.format = FORMAT_VERSION
+    if protocol.SUMMARY not in record.gathered:
+        record.format = record.format if record.saved else FORMAT_VERSION
         return record, None
-    if len(record.gathered[protocol.SUMMARY]) != scheme.mesh[0].size:
-        raise SetupError(
-            f"{run.path} has a run with another number of sites; {WAY_OUT}"
-        )
     study = _plan(scheme, record, options, progress)
     if record.saved:
         current = describe_session(study.session) | {"way_out": WAY_OUT}
-        identity.check_identity(record.meta, current)
+        identity.check_identity(resize_meta(record.meta, scheme, run.path), current)
+    if refits:
+        record.restart()
+        return record, None
     return record, study
 
 
@@ -239,6 +263,11 @@ def _train(
                 record.left_out = list(controller.skipped.batches)
                 reception.save_record()
             journal.log_event(event, **fields)
+            if event in ("begun", "joined"):
+                sites = fields.get("places") or [fields["place"]]
+                for change in record.date_changes(sites, fields["step"]):
+                    reception.save_record()
+                    progress.note(change)
             absent = transport.list_absent() if event == "gone" else []
             if study.num_sites - len(absent) < min_sites:
                 progress.stop()

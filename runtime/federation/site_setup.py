@@ -8,6 +8,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import GatherResults, LogFn, no_log
 from diamond.runtime.data.limits import make_limits
@@ -16,6 +17,7 @@ from diamond.runtime.data.site_encodings import has_scans
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation import protocol, summaries
 from diamond.runtime.federation.guard import require
+from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.study import Study, plan_study
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
@@ -49,8 +51,12 @@ class SiteSetup:
     def _num_sites(self) -> int:
         return self.scheme.mesh[0].size
 
-    def open_study(self, link: Link, ask_consent: Callable[[Preview], None]) -> Study:
-        """Returns the study. Nothing is sent unless `ask_consent` has returned.
+    def open_study(
+        self, link: Link, ask_consent: Callable[[Preview], None], salt: str
+    ) -> tuple[Study, bool]:
+        """Returns the study, and whether its record has a change of this site's data.
+
+        Nothing is sent unless `ask_consent` has returned.
 
         Raises:
             DataError: If the data is unusable, or a policy forbids its use.
@@ -69,7 +75,7 @@ class SiteSetup:
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:
             own = scan()
             show(self._preview())
-            scans = self._gather(link, protocol.SCAN, own[self.site])
+            scans = self._gather(link, protocol.SCAN, own[self.site])["values"]
             # A site that comes late has to scale its rows as the others do.
             own[self.site] = None
             return [scans] * self._num_sites
@@ -80,16 +86,22 @@ class SiteSetup:
             # An imported model may have classes that this site lacks.
             may_not_fit = get_folder(scheme.model)
             show(self._preview() if may_not_fit else (data, self._plan_alone(data)))
-        gathered = self._gather(link, protocol.SUMMARY, summary)
+        mark = summaries.mark_data(data, salt) if has_private_files(scheme) else ""
+        answer = self._gather(link, protocol.SUMMARY, summary, mark)
+        gathered, warnings = answer["values"], answer.get("warnings")
+        for warning in warnings if isinstance(warnings, list) else ():
+            self.note(f"warning: {clean_text(str(warning))}")
         for value in gathered:
             try:
                 summaries.check_summary(value, scheme)
             except ValueError:
                 require(False, "the use of malformed counts")
+        # All must keep the training counts of the start, but it evaluates its own rows.
+        gathered[self.site]["counts"][0][1] = summary["counts"][0][1]
         study = self._plan(summaries.complete(scheme, data, gathered), self.note)
         self._check(study)
         preflight(study.session, self.note, self._num_sites)
-        return study
+        return study, answer.get("has_changed") is True
 
     def open_alone(self, gather: GatherResults) -> tuple[Dataset, Study]:
         """Like `open_study`, as if all sites had this site's data. Sends nothing."""
@@ -135,10 +147,12 @@ class SiteSetup:
     def _plan(self, data: Dataset, note: LogFn) -> Study:
         return plan_study(self.scheme, self.root, data, note, is_traced=False)
 
-    def _gather(self, link: Link, kind: str, value: Any) -> list[Any]:
-        link.send(Message({"kind": kind, "value": value}))
+    def _gather(
+        self, link: Link, kind: str, value: Any, mark: str = ""
+    ) -> Mapping[str, Any]:
+        link.send(Message({"kind": kind, "value": value, "mark": mark}))
         answer = link.receive()
         values: Any = answer.header.get("values")
         is_complete = isinstance(values, list) and len(values) == self._num_sites
         require(answer.kind == protocol.GATHERED and is_complete, "an early start")
-        return list(values)
+        return answer.header

@@ -5,6 +5,7 @@ A served site sends no digest of a file.
 
 import dataclasses
 import hashlib
+import hmac
 import json
 from collections.abc import Sequence
 from typing import Any
@@ -63,6 +64,12 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
             columns if is_table else columns._replace(classes=())
         )._asdict()
     return summary
+
+
+def mark_data(data: Dataset, salt: str) -> str:
+    """Returns a text that changes with the files, and without `salt` tells no more."""
+    digests = json.dumps(sorted(data.fingerprint.digests.values()))
+    return hmac.digest(salt.encode(), digests.encode(), "sha256").hex()[:16]
 
 
 def check_summary(summary: Any, scheme: Scheme) -> None:

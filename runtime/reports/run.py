@@ -11,7 +11,7 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.checkpoints.manifest import read_manifest
 from diamond.runtime.data.flow import read_flow
 from diamond.runtime.failures import Failure, SetupError
-from diamond.runtime.federation.record import read_record, read_site_file
+from diamond.runtime.federation.record import CHANGE, read_record, read_site_file
 from diamond.runtime.inference.sums import has_table, read_findings
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.curves import read_curve
@@ -55,6 +55,10 @@ def report_run(run_dir: Path) -> Report:
     for record in records:
         if "changed" in record:
             warnings.append(f"Settings changed after step {record['step']:,}.")
+    for change in served.changes:
+        if change["step"]:  # From step 0 on, it is simply the run's data.
+            text = CHANGE.format_map(change).capitalize()
+            warnings.append(f"{text}. Counts of rows may be those from before.")
     sections += _describe_training(run_dir, status, records)
     sections += _describe_bytes(run_dir, status, records, bool(served.scheme))
     if lines := meta.get(DISCLOSURES):

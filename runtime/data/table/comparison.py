@@ -27,6 +27,18 @@ class Column(NamedTuple):
     gaps: int | None = 0
     scale: meanings.Scale = ()
 
+    def is_unlike(self, other: "Column") -> bool:
+        """Returns whether the scales or the shares of missing values are far apart."""
+        if (
+            self.scale
+            and other.scale
+            and meanings.are_far_apart(self.scale, other.scale)
+        ):
+            return True
+        if self.gaps is None or other.gaps is None:
+            return False
+        return abs(self.gaps - other.gaps) > MAX_GAP_POINTS
+
     def __str__(self) -> str:
         parts = [format_labels(self.labels)]
         if self.scale:
@@ -82,7 +94,7 @@ def compare_sites(
     lines = ["the sites' tables:"]
     for start in range(0, len(scans), SITES_PER_TABLE):
         sites = sorted(scans)[start : start + SITES_PER_TABLE]
-        rows = [["", *(f"site {site}" for site in sites)]]
+        rows = [["site", *map(str, sites)]]
         rows.append(["rows", *(f"{scans[site][1][0]:,}" for site in sites)])
         for name in shown:
             rows.append([name, *(str(columns[name].get(x, "-")) for x in sites)])
@@ -137,11 +149,7 @@ def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:
         alone = own.labels.difference(
             *(by_site[x].labels for x in by_site if x != site)
         )
-        is_far = own.scale and meanings.are_far_apart(
-            own.scale, usual.scale or own.scale
-        )
-        gaps = [x.gaps for x in (own, usual) if x.gaps is not None] or [0]
-        if winners or is_far or max(gaps) - min(gaps) > MAX_GAP_POINTS:
+        if winners or own.is_unlike(usual):
             yield Difference(site, name, phrase, is_grave=bool(winners))
         elif alone and not rivals[site] and len(own.labels) <= MAX_LABELS:
             phrase = f"is the only one with {format_labels(alone)} in `{name}`"
