@@ -93,6 +93,7 @@ def run(
         # The first process prints the warnings for all, unless `launch` already has.
         is_quiet = bool(process.process_id) or process.supervisor_pid is not None
         policy = load_policy(policy_file)
+        policies = key_by_ledger(policy, policy_file)
         scheme, source_map = load_scheme(file, overrides, quiet=is_quiet, policy=policy)
         run_dir = out or Path("runs") / scheme.name
         # Resolving a directory before rank 0 creates it would hide it from this host.
@@ -100,16 +101,14 @@ def run(
         peers = process.join(f"{scheme.name} in {real_dir.name}", heartbeat)
 
         with freeze_imports():
-            from diamond.runtime.checkpoints import CheckpointReader
             from diamond.runtime.console.progress import NoProgress
             from diamond.runtime.console.progress_bar import open_progress
-            from diamond.runtime.inference.trained_run import TrainedRun
+            from diamond.runtime.inference.sums import read_fitted
             from diamond.runtime.monitoring.tensorboard import (
                 tensorboard as open_tensorboard,
             )
             from diamond.runtime.training.period_log import read_wire_bytes
             from diamond.runtime.training.run import run_session
-            from diamond.runtime.training.saved_weights import read_weights
             from diamond.runtime.training.session import open_session
 
         # Every process writes heartbeats, but only rank 0 shows a progress bar.
@@ -124,7 +123,7 @@ def run(
                 overlap=overlap,
                 note=heartbeat.note,
                 run_dir=run_dir,
-                policies=[policy] if policy else [],
+                policies=[*policies.values()],
             )
             log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
             result = run_session(
@@ -134,14 +133,10 @@ def run(
                 may_resize=resize,
                 may_change=change,
                 log=log,
-                policies=key_by_ledger(policy, policy_file),
+                policies=policies,
                 profile=profile,
             )
-        trained, run_dir = None, result.checkpoint.parent.parent
-        if session.passes:  # Orbax reads only if all processes do.
-            reader = CheckpointReader(result.checkpoint.parent, peers=peers)
-            tensors = read_weights(reader, result.steps)
-            trained = TrainedRun(run_dir, session.scheme, result.steps, tensors, False)
+        trained, run_dir = read_fitted(session, result), result.checkpoint.parent.parent
         if peers.rank != 0:
             return
         metrics = RunDirectory(run_dir).metrics

@@ -1,6 +1,6 @@
 """The flow of rows: how many each site read, left out and used."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,38 +16,23 @@ KEYS = "site", "read", "filtered_out", "incomplete", "held_out", "used", "events
 Flow = dict[str, int | None]
 
 
-def is_withheld(count: int, min_rows: int) -> bool:
-    """Returns whether a count must stay at a site whose policy has `min_rows`."""
-    # Under `rows = 2`, a gap could otherwise only stand for 1.
-    return min_rows > 1 and 0 < count < max(min_rows, 3)
-
-
-def make_flow(site: int | None, counts: Mapping[str, int], min_rows: int) -> Flow:
-    """Adds up a site's rows. A withheld count takes the total with it.
-
-    Example:
-        >>> flow = make_flow(0, {"filtered_out": 9, "incomplete": 2, "used": 50}, 5)
-        >>> flow["read"], flow["filtered_out"], flow["incomplete"], flow["used"]
-        (None, 9, None, 50)
-    """
+def make_flow(
+    site: int | None,
+    counts: Mapping[str, int],
+    events: Iterable[Any],
+    is_withheld: Callable[[int], bool],
+) -> Flow:
+    """Adds up a site's rows, and each row's number of events, which come in chunks."""
     flow: Flow = {key: counts.get(key, 0) for key in KEYS}
     flow |= {"site": site, "read": sum(counts.values()), "events": None}
-    for key in (
-        "filtered_out",
-        "incomplete",
-    ):  # A policy refuses too few of the others.
-        if is_withheld(counts.get(key, 0), min_rows):
-            flow[key] = flow["read"] = None
+    # A policy refuses too few rows of the other kinds.
+    for key in ("filtered_out", "incomplete"):
+        if is_withheld(counts.get(key, 0)):
+            flow[key] = flow["read"] = None  # It would follow from the total.
+    if sums := [(x.sum(), (x != 0).sum(), (x == 0).sum()) for x in events]:
+        total, *rows = map(sum, zip(*sums, strict=True))
+        flow["events"] = None if any(map(is_withheld, rows)) else round(total)
     return flow
-
-
-def count_events(chunks: Iterable[Any], min_rows: int) -> int | None:
-    """Adds up each row's events, unless too few rows have one or have none."""
-    sums = [(x.sum(), (x != 0).sum(), (x == 0).sum()) for x in chunks]
-    if not sums:
-        return None
-    total, *rows = map(sum, zip(*sums, strict=True))
-    return None if any(is_withheld(x, min_rows) for x in rows) else round(total)
 
 
 def check_flow(value: Any) -> list[Flow]:

@@ -128,6 +128,11 @@ class DataLimits:
         """
         return 1 if find_regime(self.scheme.model).has_gradients else self.min_rows
 
+    def is_withheld(self, count: int) -> bool:
+        """Returns whether a count must stay at the site."""
+        # Under `rows = 2`, a gap could otherwise only stand for 1.
+        return self.min_rows > 1 and 0 < count < max(self.min_rows, 3)
+
     def refuse_rows(self, subject: str, advice: str) -> DataError:
         """Returns the error for too few rows, given the start of its sentence."""
         is_set = any(policy.rows == self.min_rows for policy in self.policies)

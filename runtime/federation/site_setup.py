@@ -11,7 +11,6 @@ from diamond.dsl.vocabulary.imported import get_folder
 from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import GatherResults, LogFn, no_log
-from diamond.runtime.data.limits import make_limits
 from diamond.runtime.data.open_scheme import gather_locally, open_scheme_data
 from diamond.runtime.data.site_encodings import has_scans
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
@@ -22,6 +21,7 @@ from diamond.runtime.federation.study import Study, plan_study
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.policy.daily_limit import check_run
+from diamond.runtime.policy.enforcement import limit_passes
 from diamond.runtime.training.preflight import preflight
 
 Preview = tuple[Dataset, Study] | None
@@ -111,7 +111,7 @@ class SiteSetup:
 
     def _check(self, study: Study) -> None:
         if passes := study.session.passes:
-            passes.hold_to(make_limits(self.scheme, self.root, self._list_policies()))
+            limit_passes(passes, self.scheme, self.root, self._list_policies())
         total = study.estimate_sent_bytes()
         check_run(study.session.scheme, self.policies.values(), total)
 

@@ -12,6 +12,7 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import Logistic, get_terms, learns_by_sums
+from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.data.flow import read_flow
 from diamond.runtime.failures import (
     DataError,
@@ -29,6 +30,9 @@ from diamond.runtime.sums.columns import COLUMNS, read_columns
 from diamond.runtime.sums.contract import Arrays, Columns, Records
 from diamond.runtime.sums.design import Design
 from diamond.runtime.sums.passes import IS_DONE
+from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.training.saved_weights import read_weights
+from diamond.runtime.training.session import Session
 
 BATCH_SIZE = 8192
 MAIN_TABLE = "table"
@@ -108,6 +112,15 @@ def has_table(run_dir: Path) -> bool:
         return COLUMNS in parse_json(data)
     except (OSError, ValueError, TypeError):
         return False
+
+
+def read_fitted(session: Session, result: TrainingResult) -> TrainedRun | None:
+    """Reads a finished run if it has tables. Orbax reads only if all processes do."""
+    if not session.passes:
+        return None
+    folder, step = result.checkpoint.parent, result.steps
+    tensors = read_weights(CheckpointReader(folder, peers=session.peers), step)
+    return TrainedRun(folder.parent, session.scheme, step, tensors, False)
 
 
 def read_findings(run: TrainedRun) -> Findings:

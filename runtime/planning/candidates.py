@@ -26,7 +26,7 @@ from diamond.runtime.data.open_scheme import open_present_sites
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.planning.decisions import Values
 from diamond.runtime.planning.priors import Penalty, estimate_penalty, knows_codec
-from diamond.runtime.policy.daily_limit import check_total_bytes
+from diamond.runtime.policy.daily_limit import find_quota_share
 from diamond.runtime.training.session import Session, open_session
 
 # The estimate of a step's memory can be a tenth below what XLA allocates.
@@ -221,9 +221,8 @@ def _lengthen(plan: Plan, penalty: Penalty | None) -> Plan:
 
 def _check_quota(scheme: Scheme, plan: Plan) -> None:
     """Raises `InvalidSchemeError` if a run of the plan's length exceeds the policy."""
-    if (policy := scheme.policy) is not None:
-        scheme = replace(scheme, train=replace(scheme.train, steps=plan.steps))
-        check_total_bytes(scheme, plan, policy, evaluates=True)
+    train = replace(scheme.train, steps=plan.steps)
+    find_quota_share(replace(scheme, train=train), plan)
 
 
 def _is_open(values: Values, prefix: str) -> bool:

@@ -26,7 +26,7 @@ SPELLINGS = {"aic": "AIC", "auroc": "AUROC", "r": "R"}
 
 def describe_findings(findings: Findings) -> Iterator[Section]:
     """Yields the sections in the order of a paper, except for the covariance."""
-    tables = dict(findings.tables)
+    tables = {name: [*map(_name_group, x)] for name, x in findings.tables.items()}
     main, notes = tables.pop(MAIN_TABLE, []), tables.pop("notes", [])
     is_repeated = main in tables.values()
     if flow := tables.pop("flow", []):
@@ -42,9 +42,8 @@ def describe_findings(findings: Findings) -> Iterator[Section]:
         if name == "survival":
             yield _describe_survival(records, findings.columns.target)
         elif name == "medians":
-            rows = [row | {"group": _name_group(row["group"])} for row in records]
-            table = format_records(rows, "not reached")
-            yield Section("Median survival, with its 95% CI", table)
+            title = "Median survival within the curves, with its 95% CI"
+            yield Section(title, format_records(records, "not reached"))
         elif name not in ("covariance", "references", "warnings"):
             title = "Log-rank test" if name == "log_rank" else name.capitalize()
             yield Section(title, format_records(list(map(_spell_statistic, records))))
@@ -69,8 +68,12 @@ def _group(records: Records, key: str) -> dict[Any, Records]:
     return groups
 
 
-def _name_group(group: str | None) -> str:
-    return "all" if group is None else format_cell(group)
+def _name_group(record: dict[str, Any]) -> dict[str, Any]:
+    """Joins a group's level with the name of its column."""
+    if not {"group", "by"} <= record.keys():
+        return record
+    name = "all" if record["group"] is None else f"{record['by']}={record['group']}"
+    return {k: x for k, x in record.items() if k != "by"} | {"group": format_cell(name)}
 
 
 def describe_flow(flow: Records) -> Section:
@@ -98,7 +101,7 @@ def _describe_cohort(records: Records) -> Section:
             spread = spreads.setdefault(label, deviation)  # A line is rounded alike.
             cell = "{} ({})".format(*_round_alike([row["mean"], deviation], spread, 1))
         lines.setdefault(label, {})[row["group"]] = cell
-    table = [["", *map(_name_group, groups)]]
+    table = [["", *groups]]
     for label, cells in lines.items():
         table.append([format_cell(label), *(cells.get(x, UNKNOWN) for x in groups)])
     return Section("Characteristics of the cohort", table)
@@ -160,11 +163,12 @@ def _describe_coefficients(
         table = [row[:2] + row[3:4] if ratio else row[:2] for row in table]
     outcome = " = ".join(filter(None, [findings.columns.target, class_name]))
     draw = partial(plot_forest, estimates, heading, bool(ratio))
-    return Section(f"Regression of {format_cell(outcome)}", table, draw=draw)
+    title = "Cox regression" if ratio == "hazard_ratio" else "Regression"
+    return Section(f"{title} of {format_cell(outcome)}", table, draw=draw)
 
 
 def _describe_survival(records: Records, time_name: str) -> Section:
-    curves = {_name_group(k): rows for k, rows in _group(records, "group").items()}
+    curves = _group(records, "group")
     times = sorted({row["time"] for row in records})
     if (least := math.ceil(len(times) / MAX_TIMES)) > 1:  # Take the roundest stride.
         strides = range(least, 2 * least)

@@ -6,10 +6,19 @@ nor a difference between the total and some counts lies between 1 and `min_rows 
 
 import numpy as np
 
-from diamond.runtime.sums.contract import FitError
+from diamond.runtime.failures import DataError
 from diamond.runtime.sums.moments import Array
 
 NUM_SCORE_BINS = 512
+
+
+def check_total(total: int, min_rows: int, subject: str, advice: str) -> None:
+    """Raises `DataError` if there are too few rows to pool."""
+    if 0 < total < min_rows:
+        raise DataError(
+            f"this site would count fewer than {min_rows:,} {subject}, the policy's "
+            f"`rows`: {advice}"
+        )
 
 
 def pool_counts(counts: Array, min_rows: int) -> Array:
@@ -19,7 +28,7 @@ def pool_counts(counts: Array, min_rows: int) -> Array:
     errs by at most `min_rows / 2`, and among the last rows by less than `min_rows`.
 
     Raises:
-        FitError: If the total itself is too small.
+        DataError: If the total itself is too small.
 
     Example:
         >>> pool_counts(np.array([1, 1, 1, 0, 7, 1]), 3).tolist()
@@ -28,11 +37,8 @@ def pool_counts(counts: Array, min_rows: int) -> Array:
     if min_rows == 1:
         return counts
     total = int(counts.sum())
-    if 0 < total < min_rows:
-        raise FitError(
-            f"a site has fewer than the {min_rows:,} rows of a group and outcome that "
-            "its policy asks for behind a count: merge groups, or filter with `where`"
-        )
+    advice = "merge groups, or filter with `where`"
+    check_total(total, min_rows, "rows of a group and outcome", advice)
     pooled, placed, num_pools = np.zeros_like(counts), 0, 0
     for index, due in enumerate(np.cumsum(counts).tolist()):
         allowed = [placed, total]

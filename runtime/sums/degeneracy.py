@@ -43,10 +43,12 @@ def mark_collinear(scatter: Array, limit: float = COLLINEAR) -> Array:
 def make_collinearity_error(names: Array, l2: float | None) -> FitError:
     """Names the columns, and the ways out. `l2` is None for a model without it."""
     penalty = "" if l2 is None else f", or {'raise' if l2 else 'set'} `l2`"
+    advice = "if they are powers or products, subtract a typical value from each factor"
+    if any(":" in name and "=" in name for name in names):
+        advice = "an interaction needs rows in each cell of its first levels or bands"
     return FitError(
         f"the columns {name_columns(names)} are collinear, so their coefficients are "
-        f"not determined: leave one out{penalty}; if they are powers or products, "
-        "subtract a typical value from each factor first"
+        f"not determined: leave one out{penalty}; {advice}"
     )
 
 

@@ -136,6 +136,7 @@ class _Description:
                     variance = params["variance"][k, i] * rows / (rows - 1)
                     cells["standard_deviation"] = float(np.sqrt(variance))
                 place = {"column": column, "level": level, "group": self.names[k]}
+                place["by"] = self.groups.column
                 table.append({**place, "rows": rows, **cells})
         return table
 

@@ -66,7 +66,8 @@ class Family(LinearModel):
 
     def measure_fit(self, params: Arrays) -> dict[str, Any]:
         """Compares the deviance with that of the null model."""
-        deviance, null = max(params["deviance"], 0), params["null_deviance"] or np.nan
+        deviance = np.maximum(params["deviance"], 0)
+        null = params["null_deviance"] or np.nan
         return {
             "deviance": deviance,
             "null_deviance": null,

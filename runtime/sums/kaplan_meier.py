@@ -73,11 +73,12 @@ class _Curves:
         for name, counts in zip(self.groups.names, params["counts"], strict=True):
             if not (curve := _tabulate_curve(self.times, counts, params["slack"])):
                 continue
-            curves += [{"group": name} | row for row in curve]
+            label = {"group": name, "by": self.groups.column}
+            curves += [label | row for row in curve]
             sizes = {"rows": int(counts.sum()), "events": int(counts[1].sum())}
             median = {"median": _find_median(curve, "survival")}
             bounds = {key: _find_median(curve, key) for key in ("lower", "upper")}
-            medians.append({"group": name, **sizes, **median, **bounds})
+            medians.append({**label, **sizes, **median, **bounds})
         test = _test_log_rank(params["excess"], params["covariance"])
         notes = [{"note": note} for note in self._iter_notes(params, bool(test))]
         return {

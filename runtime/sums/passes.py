@@ -20,11 +20,9 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.data.dataset import ALL_ROWS, ROLES, GatherResults
-from diamond.runtime.data.limits import DataLimits
 from diamond.runtime.data.open_scheme import gather_locally
 from diamond.runtime.data.sites import SiteCounts, SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.sums.cells import check_cells
 from diamond.runtime.sums.contract import (
     LOSS,
     Arrays,
@@ -92,7 +90,7 @@ class Passes:
         takes_views: bool = False,
     ) -> None:
         self._takes_views = takes_views
-        self._min_rows: int | None = None  # of a policy
+        self.min_rows, self.may_sample = 1, True  # unless a policy says otherwise
         self.sums, self.columns, self.row_shapes = sums, columns, data.example_shapes()
         self._start = _to_arrays(sums.init(seed), "`init`")
         width = len(columns.features)
@@ -111,16 +109,6 @@ class Passes:
         fields = (getattr(data, field.name) for field in dataclasses.fields(data))
         self.data = PassDataset(*fields, shape=(num_devices, size))  # type: ignore[misc]
         self.task = self._make_task(size)
-
-    def hold_to(self, limits: DataLimits | None) -> None:
-        """Applies the local sites' policies, or raises `DataError`."""
-        if limits is None:
-            return
-        self._min_rows = limits.min_rows
-        for site, data in self.data.datasets.items():
-            if site not in self.data.absent_sites:
-                model = limits.scheme.model
-                check_cells(model, self.columns, data, site, limits.min_rows)
 
     def step(
         self,
@@ -182,7 +170,7 @@ class Passes:
 
     def _sum_shard(self, params: Arrays, shard: int) -> Any:
         def summarize(rows: StudyRows) -> Any:
-            rows.min_rows = self._min_rows or 1
+            rows.min_rows = self.min_rows
             sums = self.sums.statistics(params, rows)
             if {k: np.shape(x) for k, x in sums.items()} != self.shapes:
                 raise FitError(
@@ -203,8 +191,7 @@ class Passes:
             blocks = join_blocks(list_blocks(data, size, 0, 1))
         else:  # The site's first device has all of its rows.
             blocks = []
-        # A policy has counted all rows, and a sample may have only one of a rare value.
-        is_rough = self._min_rows is None and self.sums.is_rough(params)
+        is_rough = self.may_sample and self.sums.is_rough(params)
         return add_up(summarize, data, blocks, is_rough)
 
     def _split(self, vector: Any) -> Iterator[tuple[str, Any]]:

@@ -7,8 +7,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
-from diamond.runtime.failures import DataError
-from diamond.runtime.sums.bins import NUM_SCORE_BINS, bound_auroc, count_by_label
+from diamond.runtime.sums.bins import (
+    NUM_SCORE_BINS,
+    bound_auroc,
+    check_total,
+    count_by_label,
+)
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.tasks.targets import to_classes
 
@@ -43,13 +47,9 @@ class BinnedAuroc(NamedTuple):
             classes = np.asarray(to_classes(jnp.asarray(targets), shape, ignore))
             labels = 1 * (classes[:, None] == np.arange(self.num_outputs))
             labels[(classes < 0) | (classes == ignore)] = -1
-        sizes = np.array([np.sum(labels == label, axis=0) for label in (0, 1)])
-        if ((sizes > 0) & (sizes < self.min_rows)).any():
-            raise DataError(
-                f"`auroc` would count a class with fewer than {self.min_rows:,} "
-                "held-out examples at this site, the policy's `rows`: raise "
-                "`held_out`, or remove `auroc`"
-            )
+        advice = "raise `held_out`, or remove `auroc`"
+        for size in np.ravel([np.sum(labels == label, axis=0) for label in (0, 1)]):
+            check_total(size, self.min_rows, "held-out examples of a class", advice)
         return np.asarray(labels)
 
     def tally(self, logits: Array, targets: Array) -> Array:

@@ -14,7 +14,7 @@ from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transformer
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.regime import find_regime
-from diamond.dsl.vocabulary.roles import count_sites, find_inter_site_axis
+from diamond.dsl.vocabulary.roles import count_sites
 from diamond.runtime.data import Dataset, format_1, format_2, site_data
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.flow import FLOW
@@ -28,6 +28,7 @@ from diamond.runtime.failures import (
     SetupError,
     wrap_value_errors,
 )
+from diamond.runtime.policy.enforcement import check_enforceable
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -83,7 +84,7 @@ def load_data(
     if scheme.data is None and data is None:
         raise InvalidSchemeError("the scheme has no `data` block, so it cannot be run")
     with fail_together(peers):
-        _check_enforceable(scheme, data, peers, policies)
+        check_enforceable(scheme, data, peers, policies)
         if site_data.is_active() and peers.num_processes > 1:
             raise SetupError(
                 "--site-data is not built yet for several processes, which compare "
@@ -124,30 +125,6 @@ def _omit_replaced_parts(scheme: Scheme, parts: UserParts) -> Scheme:
         case Arrays(), Transformer() if parts.model is not None or parts.loss:
             return replace(scheme, model=None)
     return scheme
-
-
-def _check_enforceable(
-    scheme: Scheme, data: Dataset | None, peers: Peers, policies: Sequence[Policy]
-) -> None:
-    """Refuses a run in which a policy would miss data or traffic."""
-    axis = find_inter_site_axis(scheme)
-    policies = [policy for policy in (*policies, scheme.policy) if policy is not None]
-    if axis is None or not policies:
-        return
-    if peers.num_processes > axis.size:
-        # Inner mesh axes would cross the network too, and their traffic is not counted.
-        raise SetupError(
-            f"a policy needs a process for each site, but {peers.num_processes} "
-            f"processes share the {axis.size} members of `{axis.name}`"
-        )
-    # `open_present_sites` has checked the sites that it opened.
-    is_checked = data is None or (isinstance(data, SiteDataset) and data.absent_sites)
-    limits = [x for p in policies for x in (p.models, p.files, p.columns, p.rows)]
-    if not is_checked and any(limit is not None for limit in limits):
-        raise InvalidSchemeError(
-            "the policy's `models`, `files`, `columns` and `rows` cannot be checked "
-            "for data from Python: use the scheme's `data` block, or remove them"
-        )
 
 
 def build_task(

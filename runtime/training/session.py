@@ -49,7 +49,6 @@ from diamond.runtime.data.explain import (
     describe_reading,
     describe_sites,
 )
-from diamond.runtime.data.limits import make_limits
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_arrays import FORMS
@@ -60,6 +59,7 @@ from diamond.runtime.failures import (
     wrap_value_errors,
 )
 from diamond.runtime.policy import describe_metrics, describe_statistics
+from diamond.runtime.policy.enforcement import limit_passes
 from diamond.runtime.processes import ALONE, Peers, placement
 from diamond.runtime.processes.peers import check_same_settings, fail_together
 from diamond.runtime.reference import ReferenceEngine
@@ -368,7 +368,7 @@ def open_session(
         else:
             scheme, passes = make_passes(scheme, data, note)
             with fail_together(peers):
-                passes.hold_to(make_limits(scheme, root, policies))
+                limit_passes(passes, scheme, root, policies)
             data, task = passes.data, passes.task
             inputs[COLUMNS] = passes.columns._asdict()
         inputs |= describe_pretrained(scheme, root, inputs.get("tokenizer"), note)

@@ -140,6 +140,7 @@ def choose_rows(
         text += f", {count:,} left out by {' or '.join(causes)}"
     if count := left_out["incomplete"]:
         listing = ", ".join(f"{n:,} in `{x}`" for x, n in gaps.most_common(5))
+        listing += ", and in further columns" * (len(gaps) > 5)
         text += f", {count:,} left out for missing values ({listing})"
     if not count_rows(kept).any():
         causes = [*find_unmatched(cohort, (), log).values()]

@@ -101,6 +101,8 @@ def compare_sites(
         lines += format_table(rows)
     if num_hidden := len(columns) - len(shown):
         lines.append(f"and {num_hidden:,} more columns")
+    if any(each.scale for name in shown for each in columns[name].values()):
+        lines.append("means and sd are rough: the outer 2 % at each end are clipped")
     log("\n  ".join(map(escape_text, lines)))
     for pattern in patterns:
         if not select_columns([pattern], columns):

@@ -51,7 +51,7 @@ def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> Scanned
         _check_conditions(table, limits)
     if limits.min_rows > 1 and table.cohort.is_weighted and table.stats.counts:
         _check_weighted_means(table, limits)
-    return table._replace(min_rows=limits.min_rows)
+    return table._replace(min_rows=limits.min_rows, is_withheld=limits.is_withheld)
 
 
 def _check_header(table: ScannedTable, used: Sequence[str]) -> None:

@@ -6,6 +6,7 @@ a federated run (replicas with separate files) can merge their statistics, so th
 of them scale features and number classes identically.
 """
 
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -30,7 +31,7 @@ from diamond.runtime.data.dataset import (
     format_classes,
     no_log,
 )
-from diamond.runtime.data.flow import Flow, count_events, make_flow
+from diamond.runtime.data.flow import Flow, make_flow
 from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.table.cohort import Cohort, choose_rows, find_unmatched
 from diamond.runtime.data.table.columns import make_row_reader, read_numbers
@@ -106,6 +107,7 @@ class ScannedTable(NamedTuple):
         unmatched: Result of `find_unmatched`.
         declarations: The orders of values in the files.
         min_rows: The fewest rows that a policy allows behind a count.
+        is_withheld: Returns whether it keeps a count at the site.
     """
 
     config: Table
@@ -125,6 +127,7 @@ class ScannedTable(NamedTuple):
     unmatched: Mapping[int, str] = {}
     declarations: Sequence[Declaration] = ()
     min_rows: int = 1
+    is_withheld: Callable[[int], bool] = lambda count: False
 
     def open(self, seed: int, log: LogFn, stats: TableStats | None = None) -> Dataset:
         """Builds the dataset, with `x` as `[batch, features or tokens]` and scalar `y`.
@@ -150,8 +153,9 @@ class ScannedTable(NamedTuple):
     ) -> ArrayDataset:
         """Like `open`, but reads all rows into memory, whatever the table's size."""
         reader = self._make_reader(stats or self.settle_stats(), log)
-        results = map_in_threads(reader.read, range(len(self.blocks)))
-        batches, masks = zip(*results, strict=True)
+        indices = range(len(self.blocks))
+        pieces = map_in_threads(lambda index: [*reader.iter_pieces(index)], indices)
+        batches, masks = zip(*itertools.chain(*pieces), strict=True)
         is_held_out = np.concatenate(masks)
         arrays: dict[str, Any] = dict(concat_batches(batches))
         held_out_rows = np.flatnonzero(is_held_out)
@@ -212,12 +216,12 @@ class ScannedTable(NamedTuple):
     def _count_flow(self, classes: Sequence[Any]) -> Flow:
         num_rows, num_train = self.stats[:2]
         counts = {"held_out": num_rows - num_train, "used": num_train}
-        flow = make_flow(0, {**self.cohort.left_out, **counts}, self.min_rows)
+        counts |= self.cohort.left_out
         events = (
             x[~make_held_out_mask(index, self.blocks[index], self.config, self.split)]
             for index, x in enumerate(self.iter_events(classes))
         )
-        return flow | {"events": count_events(events, self.min_rows)}
+        return make_flow(0, counts, events, self.is_withheld)
 
     def _make_reader(self, stats: TableStats, log: LogFn) -> ExampleReader:
         check_stats(stats, self.config, self.layout, self.limit)

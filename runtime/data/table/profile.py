@@ -7,7 +7,6 @@ from collections import Counter
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.runtime.data.flow import is_withheld
 from diamond.runtime.data.limits import RowTally
 from diamond.runtime.data.table.columns import read_numbers
 from diamond.runtime.data.table.conditions import mark_gaps
@@ -51,7 +50,7 @@ def _measure_gaps(table: ScannedTable) -> dict[str, int | None]:
     total, shares = table.stats.num_rows + num_incomplete, dict[str, int | None]()
     for name in filter(gaps.get, table.layout.names):
         counts = gaps[name], total - gaps[name], num_incomplete - gaps[name]
-        is_rare = any(is_withheld(count, table.min_rows) for count in counts)
+        is_rare = any(map(table.is_withheld, counts))
         shares[name] = None if is_rare else max(round(100 * gaps[name] / total), 1)
     return shares
 

@@ -15,7 +15,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import ByColumn, Partition
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data.dataset import LogFn, format_numbering, no_log
-from diamond.runtime.data.flow import Flow, count_events, make_flow
+from diamond.runtime.data.flow import Flow, make_flow
 from diamond.runtime.data.partition import partition_dataset
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.sites import SiteDataset
@@ -68,7 +68,7 @@ def adopt_columns(table: ScannedTable, scans: Sequence[Any]) -> ScannedTable:
     inputs = *layout.numbers, *layout.categories
     config = replace(table.config, inputs=inputs, categories=layout.categories)
     again = scan_table(config, table.root, table.loss, no_log, table.model)
-    return again._replace(min_rows=table.min_rows)
+    return again._replace(min_rows=table.min_rows, is_withheld=table.is_withheld)
 
 
 def merge_sites(
@@ -185,13 +185,8 @@ def _count_flows(table: ScannedTable, data: Any, values: Sequence[str]) -> list[
     flows = []
     for site, own in data.datasets.items():
         counts = {"held_out": len(own.held_out_rows), "used": len(own.train_rows)}
-        flow = make_flow(site, {**left_out[site], **counts}, table.min_rows)
-        flow["events"] = count_events(
-            (x[own.train_rows] for x in events), table.min_rows
-        )
-        flows.append(flow)
+        used = (x[own.train_rows] for x in events)
+        flows.append(make_flow(site, counts | left_out[site], used, table.is_withheld))
     if rest := Counter(cohort.left_out) - sum(left_out, Counter[str]()):
-        flows.append(
-            make_flow(None, rest, table.min_rows) | {"events": 0 if events else None}
-        )
+        flows.append(make_flow(None, rest, (x[:0] for x in events), table.is_withheld))
     return flows

@@ -101,7 +101,9 @@ def test_survival_curves_have_their_numbers_at_risk(draw):
 
 
 def test_a_median_that_is_not_reached_is_called_so():
-    section = describe(medians=make_records("group median lower", (None, None, 90.0)))
+    section = describe(
+        medians=make_records("group by median lower", (None, "", None, 90.0))
+    )
     assert section.table[1] == ["all", "not reached", "90"]
 
 
@@ -115,8 +117,9 @@ def test_the_first_table():
         ("sex", "f", None, 300, 0.25, None, None),
         ("sex", "f", "a", None, None, None, None),
     )
+    description = [row | {"by": "arm"} for row in description]
     assert describe(description=description).table == [
-        ["", "all", "a"],
+        ["", "all", "arm=a"],
         ["rows, n", "1,200", "400"],
         ["age, mean (SD)", "61.3 (10.0)", "58.0 (0.9)"],
         ["sex: f, n (%)", "300 (25.0)", "-"],

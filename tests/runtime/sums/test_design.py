@@ -9,11 +9,12 @@ from diamond import Bands, Interaction, Linear, Log, Powers, Spline
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
 from diamond.runtime.failures import DataError
-from diamond.runtime.sums.contract import Columns
+from diamond.runtime.sums.contract import Columns, FitError
 from diamond.runtime.sums.design import Design
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import make_rows, train
 from tests.helpers.sums import fit
+from tests.helpers.survival import TRIAL, fit_study, make_trial
 
 ROWS = make_rows(300)
 WARDS = ROWS["ward"].to_numpy()[:, None] == np.array(["a", "b", "c"])
@@ -139,3 +140,9 @@ def test_held_out_and_new_rows_get_the_same_terms(tmp_path):
         diamond.predict(tmp_path / "run", tmp_path / "b.csv")
     with pytest.raises(DataError, match=message):
         train(tmp_path, write_scheme(terms), "again")
+
+
+def test_an_interaction_with_an_empty_reference_band_is_explained():
+    terms = Bands("age", (-99, 0)), Interaction(("age", "arm"))
+    with pytest.raises(FitError, match="needs rows in each cell of its first levels"):
+        fit_study(Linear(terms=terms), *make_trial()[:2], columns=TRIAL)

@@ -8,9 +8,10 @@ from numpy.testing import assert_allclose
 
 import diamond
 from diamond.dsl.vocabulary import Cox, Describe, KaplanMeier, Powers
+from diamond.runtime.failures import DataError
 from diamond.runtime.sums import passes
 from diamond.runtime.sums.bins import pool_counts
-from diamond.runtime.sums.contract import FitError, Sums
+from diamond.runtime.sums.contract import Sums
 from diamond.runtime.sums.joined import join_sums
 from tests.helpers.regressions import make_rows
 from tests.helpers.survival import TRIAL, fit_study, make_trial, read_table
@@ -33,7 +34,7 @@ def read_curve(result, key, group="b"):
 def test_pooled_counts_are_large_and_near():
     for counts in map(np.array, itertools.product([0, 1, 2, 7], repeat=5)):
         if 0 < counts.sum() < 4:
-            with pytest.raises(FitError, match="fewer than the 4 rows"):
+            with pytest.raises(DataError, match="fewer than 4 rows"):
                 pool_counts(counts, 4)
             continue
         pooled = pool_counts(counts, 4)

@@ -74,7 +74,9 @@ def test_a_regression_is_compared_as_far_as_the_policy_allows(tables):
     x = winsorize(np.r_[1e9, X[3:]], (0.04, 0.04))  # two rows at each end
     assert f"x {x.mean():.4g} (sd {x.std():.2g}); some missing" in shown
     assert "50 % missing" in shown
-    assert shown.endswith(") -")  # Too few rows of `Z` are not 0.
+    assert shown.partition(" means and sd")[0].endswith(
+        ") -"
+    )  # Too few rows of `Z` are not 0.
     told = "\n".join(describe_statistics(tables.scheme, data))
     assert "spread of 3 columns: `x`, `z`, `y`" in told
     assert "percentage of missing" in told
