@@ -1,7 +1,7 @@
 """The result of a run that learned by sums: its table, predictions and arrays."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -9,11 +9,14 @@ import jax
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import Logistic, get_terms, learns_by_sums
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.data.flow import read_flow
+from diamond.runtime.data.table.values import make_sort_key
+from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -134,7 +137,7 @@ def read_findings(run: TrainedRun) -> Findings:
     params, flow = fitted.params, read_flow(run.directory)
     tables = {MAIN_TABLE: fitted.model.tabulate(params), "flow": flow}
     tables |= fitted.model.tabulate_more(params)
-    warnings = []
+    warnings = list(_doubt_event(run.scheme, fitted.columns))
     if not run.tensors[IS_DONE]:
         warnings.append(
             f"The fit has not converged by pass {run.step:,}, so its figures are not "
@@ -151,3 +154,19 @@ def read_findings(run: TrainedRun) -> Findings:
         )
     tables["warnings"] = [{"warning": text} for text in warnings]
     return Findings({k: x for k, x in tables.items() if x}, fitted.columns, warnings)
+
+
+def _doubt_event(scheme: Scheme, columns: Columns) -> Iterator[str]:
+    """The labels of a single site's file, as 1 = yes and 2 = no, can turn all odds."""
+    model, table = scheme.model, scheme.data
+    target, classes = columns.target, columns.classes
+    if not (isinstance(model, Logistic) and isinstance(table, Table)):
+        return
+    is_ordered = select_columns([order.column for order in table.levels], [target])
+    if is_ordered or (model.baseline, table.event_class) != (None, None):
+        return
+    if len(classes) == 2 and classes[1] == min(classes, key=make_sort_key):
+        yield (
+            f"The odds are those of {target!r} being {classes[1]!r}, and not "
+            f"{classes[0]!r}. Set `event_class` to choose the event."
+        )

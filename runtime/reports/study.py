@@ -16,7 +16,7 @@ from diamond.runtime.reports.sections import (
 from diamond.runtime.sums.contract import Records
 from diamond.runtime.sums.regression_tables import INTERCEPT
 
-MAX_TIMES = 8  # of a survival curve, in its table and under its picture
+MAX_TIMES = 11  # of a survival curve, in its table and under its picture
 REGRESSION_KEYS = {
     *("class", "column", "coefficient", "standard_error", "lower", "upper", "p_value"),
     *("odds_ratio", "rate_ratio", "hazard_ratio", "ratio_lower", "ratio_upper"),

@@ -147,6 +147,9 @@ def make_passes(scheme: Scheme, data: Dataset, note: LogFn) -> tuple[Scheme, Pas
     takes_views = isinstance(scheme.model, Regression)
     passes = Passes(model, columns, data, num_devices, seed, takes_views)
     if model.measure is None and count_held_out(data):
-        note("warning: the model has no `measure`, so `held_out` rows go unused")
+        note(
+            "warning: this model neither fits nor scores held-out rows: set "
+            "`held_out = 0.0`"
+        )
     steps = min(scheme.train.steps, model.max_passes or scheme.train.steps)
     return replace(scheme, train=replace(scheme.train, steps=steps)), passes

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from diamond.dsl.diagnostics.wording import did_you_mean, shorten
+from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.regime import find_model_entry, has_clusters
@@ -192,6 +192,12 @@ def _seek_values(
                 f"warning: column `{name}` has `{shorten(text)}`, which `{setting}` "
                 f"does not take for `{folded[fold_name(text)]}`"
             )
+    others = [shorten(x) for x in names if list_meanings(x).isdisjoint(wanted)]
+    if setting == "event_class" and found and len(others) > 1:
+        log(
+            f"warning: {len(others):,} values of `{name}` count as censored, such as "
+            f"{join_words(others[:5], 'and')}: list any gap in `missing_values`"
+        )
     for value in wanted:
         yield (
             None if value in found else describe_unmatched(setting, name, value, names)

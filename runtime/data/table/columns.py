@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.table.cells import is_text
 from diamond.runtime.data.table.foreign import ForeignReader
 from diamond.runtime.data.table.formats import SPARK_VECTOR_FIELDS, read_libsvm_width
@@ -114,6 +115,7 @@ def choose_labels(
     uses: Mapping[str, str],
     config: Table,
     has_classes: bool,
+    log: LogFn = no_log,
 ) -> list[RowBlock]:
     """Keeps the labels of the columns whose use is to name. The others give numbers."""
     naming = {"name", "text"}
@@ -132,7 +134,7 @@ def choose_labels(
                 # A site may list the labels, or the numbers behind them.
                 if types := {type(x) for code in term.codes for x in code.own}:
                     own = own - {stored} if str in types else own | {stored}
-            reader = file.reader.use_numbers(own, missing)
+            reader = file.reader.use_numbers(own, missing, log)
             files[key] = file._replace(reader=reader)
     return [block._replace(file=files[id(block.file)]) for block in blocks]
 

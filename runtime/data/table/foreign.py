@@ -33,6 +33,7 @@ from diamond.runtime.data.table.dialect import (
 )
 from diamond.runtime.data.table.formats import InMemoryReader
 from diamond.runtime.data.table.text import Part, check_totals
+from diamond.runtime.data.table.values import parse_number
 from diamond.runtime.failures import DataError
 
 READSTAT_FUNCTIONS = {
@@ -55,7 +56,10 @@ class ForeignReader(InMemoryReader):
         self.numbers = numbers
 
     def use_numbers(
-        self, columns: Collection[str], missing_values: Mapping[str, tuple[str, ...]]
+        self,
+        columns: Collection[str],
+        missing_values: Mapping[str, tuple[str, ...]],
+        log: LogFn,
     ) -> InMemoryReader:
         """Reads `columns` as numbers. `missing_values` may list codes or labels."""
         table = self._table
@@ -70,8 +74,22 @@ class ForeignReader(InMemoryReader):
                     pc.if_else(is_missing, None, True),
                     null_selection_behavior="emit_null",
                 )
+            if name in columns and pa.types.is_dictionary(names.type):
+                _warn_of_labels(name, names.filter(column.is_valid()), log)
             table = table.set_column(index, name, column)
         return InMemoryReader(table)
+
+
+def _warn_of_labels(name: str, names: pa.Array, log: LogFn) -> None:
+    """Among measurements, a label often marks a gap that the file does not declare."""
+    values = names.unique().drop_null().to_pylist()
+    labels = [shorten(value) for value in values if parse_number(value) is None]
+    if labels and len(values) > 2:
+        log(
+            f"warning: column `{name}` takes the codes of "
+            f"{join_words(labels[:5], 'and')} as numbers: if a label marks a gap, list "
+            "it in `missing_values`"
+        )
 
 
 # A sheet also has the dialect of its cells in CSV, and the number of each row.
@@ -162,9 +180,8 @@ def _find_catalog(path: Path) -> str | None:
 
 def _apply_labels(values: Sequence[Any], labels: Mapping[Any, str]) -> pa.Array:
     """Returns the labels, ordered by their codes. No two codes get the same name."""
-    codes = sorted(
-        code for code in {*values, *labels} - {None} if code == code
-    )  # not NaN
+    given = {*values, *labels} - {None}
+    codes = sorted(code for code in given if code == code)  # not NaN
     names = {code: labels.get(code) or _format_cell(code) for code in codes}
     counts = Counter(names.values())
     levels = [

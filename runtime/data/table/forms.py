@@ -21,7 +21,7 @@ ADVICE = {
     "`target_type = names`)",
     "time": "write times as in `2024-03-31 14:30`",
     **{role: f"choose another `{role}`" for role in ("weight", "offset", "exposure")},
-    "event": "name the value that is the event in `event_class`",
+    "event": "set `event_class` to the word that marks the event in this file",
     "range": 'use `among` for names, and bounds such as "2024-03-31" for dates',
     "new": "write it as in training",
 }

@@ -21,7 +21,7 @@ from diamond.runtime.data.table.stats import TableStats
 from diamond.runtime.data.table.values import (
     Value,
     format_value,
-    parse_number,
+    make_sort_key,
     select_names,
 )
 from diamond.runtime.data.table.wildcards import select_columns
@@ -101,7 +101,9 @@ def order_levels(
         first = stated.get(name, [])
         own = (x for column, x in declarations if fold_name(column) == fold_name(name))
         declared = _merge_orders(name, own, levels[name].keys() - first)
-        names = dict.fromkeys([*first, *declared, *sorted(levels[name], key=_sort_key)])
+        names = dict.fromkeys(
+            [*first, *declared, *sorted(levels[name], key=make_sort_key)]
+        )
         return tuple(levels[name][each] for each in names)
 
     counts = dict(stats.target_counts)
@@ -118,11 +120,6 @@ def _list_levels(layout: ColumnLayout, stats: TableStats) -> dict[str, dict[str,
     if layout.has_classes:
         columns[layout.target] = tuple(value for value, _ in stats.target_counts)
     return {name: {format_value(x): x for x in xs} for name, xs in columns.items()}
-
-
-def _sort_key(name: str) -> tuple[bool, float, str, str]:
-    number = parse_number(name)
-    return number is None, number or 0.0, fold_name(name), name
 
 
 def _merge_orders(

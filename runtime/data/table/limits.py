@@ -153,7 +153,8 @@ def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
     for subject, _ in tally.list_small():
         raise limits.refuse_rows(
             f"`{table.config.files}`: {subject}",
-            "a run without it would give those rows away, so change or remove it",
+            "a run without it would give those rows away, so change or remove it, or "
+            "have the site delete those rows or lower `rows`",
         )
 
 

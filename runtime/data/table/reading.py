@@ -125,7 +125,7 @@ def open_table(
     require_columns(blocks, uses)
     for name in sorted(blocks[0].file.described.keys() - uses):
         log(f"warning: the description has `{name}`, which the scheme does not use")
-    blocks = choose_labels(blocks, uses, config, may_have_classes(loss))
+    blocks = choose_labels(blocks, uses, config, may_have_classes(loss), log)
 
     def decide() -> Reading:
         return _decide(blocks, uses, config, may_have_classes(loss))

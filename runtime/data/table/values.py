@@ -4,6 +4,8 @@ import re
 import unicodedata
 from collections.abc import Iterable
 
+from diamond.runtime.data.dataset import fold_name
+
 Value = str | float | bool
 # `1,000` may be one or a thousand, so it stays a name.
 NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+|\d+,(?!\d{3}$)\d+)(e[+-]?\d+)?")
@@ -21,6 +23,12 @@ def parse_number(name: str) -> float | None:
     if NUMBER.fullmatch(text):
         return float(text.replace(",", "."))
     return {"false": 0.0, "true": 1.0}.get(text)
+
+
+def make_sort_key(name: str) -> tuple[bool, float, str, str]:
+    """Puts numbers in the order of their values, and then names in any case."""
+    number = parse_number(name)
+    return number is None, number or 0.0, fold_name(name), name
 
 
 def format_value(value: Value) -> str:

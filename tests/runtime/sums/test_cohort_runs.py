@@ -147,3 +147,17 @@ def test_an_older_run_keeps_its_columns(tables, tmp_path, monkeypatch, is_served
         ["(intercept)", "x", "c=10", "c=5"],
         [],
     )
+
+
+def test_labels_that_turn_the_odds_are_warned_of(tables):
+    y = make_factor(np.where(Y == 1, "yes", "no").tolist(), ["yes", "no"])
+    tables.write("t0.parquet", y=y, dose=DOSE)
+    train(tables.folder, tables.write_scheme("", LOGISTIC))
+    [row] = diamond.tabulate(tables.folder / "run", "warnings")
+    assert "'y' being 'no', and not 'yes'" in row["warning"]
+
+
+def test_several_values_that_count_as_censored_are_warned_of(tables):
+    tables.write(y=N, dose=DOSE, status=["dead", "alive", "lost"] * 40)
+    tables.open("event = status; event_class = dead", "cox { }")
+    assert "censored, such as `alive` and `lost`" in "".join(tables.log)

@@ -222,3 +222,13 @@ def test_new_rows_follow_the_separator_of_the_scheme(tmp_path, separator):
     config = Table("a", separator=separator)
     (block,), _ = open_new_rows(config, tmp_path, "a.csv", ["x"], [], Reading())
     assert block.read_column("x").to_pylist() == [1.5]
+
+
+@pytest.mark.slow
+def test_a_label_among_measurements_is_doubted_until_it_is_listed(tmp_path):
+    columns, log = {"x": [3, 99, 4, 5], "y": [1, 0, 1, 0]}, []
+    write(tmp_path / "a.sav", columns, variable_value_labels={"x": {99: "unknown"}})
+    read(tmp_path, log.append, missing_values=("unknown",))
+    assert not log
+    read(tmp_path, log.append)
+    assert "`x` takes the codes of `unknown` as numbers" in "".join(log)
