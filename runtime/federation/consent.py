@@ -1,16 +1,13 @@
 """Holds what is about to leave a site against what the site has agreed to.
 
 The text for a reader shortens long lists, and has no names if the site cannot plan
-alone. The names are therefore taken from the very message that would carry them.
+alone. The names are therefore taken from the very scan that would carry them.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from diamond.runtime.data.user_arrays import read_forms
-from diamond.runtime.federation import protocol
-from diamond.runtime.islands.messages import Message
-from diamond.runtime.islands.transports.interface import Link
 
 Names = dict[str, list[str]]  # quoted, by what they are the names of
 
@@ -20,26 +17,6 @@ class Earlier(NamedTuple):
 
     covers: bool
     how: str | None = None
-
-
-class ConsentLink:
-    """A `Link` that first calls `ask`, with the scan if that is its first message."""
-
-    def __init__(self, link: Link, ask: Callable[[Any], None]) -> None:
-        self._link, self._ask, self._has_asked = link, ask, False
-
-    def send(self, message: Message) -> None:
-        """Forwards a message, unless `ask` raises."""
-        if not self._has_asked:
-            self._ask(
-                message.header["value"] if message.kind == protocol.SCAN else None
-            )
-            self._has_asked = True
-        self._link.send(message)
-
-    def receive(self) -> Message:
-        """Returns the next message."""
-        return self._link.receive()
 
 
 def list_names(scan: Any, preprocessing: Mapping[str, Any]) -> Names:

@@ -77,6 +77,7 @@ _WITHOUT_PREVIEW = (
     "the updates of its exchanges, whose size depends on the other sites' classes",
     "the mean loss of each round, and the sums of metrics over the held-out examples",
     "the model, to a site that returns, and at the end with its preprocessing",
+    "whenever it joins, its statistics again, and whether its files have changed",
 )
 
 

@@ -12,6 +12,7 @@ import random
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from diamond.runtime.failures import RunError, SetupError, explain_out_of_memory
 from diamond.runtime.federation import consent, farewell, model_transfer, protocol
 from diamond.runtime.federation.audit import AuditLog
 from diamond.runtime.federation.catch_up import CatchUpLink
-from diamond.runtime.federation.consent import ConsentLink, Earlier
+from diamond.runtime.federation.consent import Earlier
 from diamond.runtime.federation.disclosure import (
     describe_model,
     describe_study,
@@ -318,9 +319,8 @@ class _Site:
         setup = SiteSetup(
             scheme, site, options.root, policies, bool(options.policies), note
         )
-        previews: list[Preview] = []
-        link = ConsentLink(link, lambda scan: self._agree(scheme, previews[-1], scan))
-        study, has_changed = setup.open_study(link, previews.append, self._file.salt)
+        agree = partial(self._agree, scheme)
+        study, has_changed = setup.open_study(link, agree, self._file.salt)
         statistics = describe_statistics(scheme, study.session.data, has_digests=False)
         disclosures = list_disclosures(study, statistics)
         self._models = ModelStore(study, self._run, note, disclosures)

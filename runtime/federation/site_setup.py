@@ -52,11 +52,11 @@ class SiteSetup:
         return self.scheme.mesh[0].size
 
     def open_study(
-        self, link: Link, ask_consent: Callable[[Preview], None], salt: str
+        self, link: Link, ask_consent: Callable[[Preview, Any], None], salt: str
     ) -> tuple[Study, bool]:
         """Returns the study, and whether its record has a change of this site's data.
 
-        Nothing is sent unless `ask_consent` has returned.
+        Nothing is sent unless `ask_consent`, which also gets any scan, has returned.
 
         Raises:
             DataError: If the data is unusable, or a policy forbids its use.
@@ -67,14 +67,14 @@ class SiteSetup:
         scheme = self.scheme
         has_scan = has_scans(scheme)
 
-        def show(preview: Preview) -> None:
+        def show(preview: Preview, scan: Any = None) -> None:
             if preview is not None:
                 self._check(preview[1])
-            ask_consent(preview)
+            ask_consent(preview, scan)
 
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:
             own = scan()
-            show(self._preview())
+            show(self._preview(), own[self.site])
             scans = self._gather(link, protocol.SCAN, own[self.site])["values"]
             # A site that comes late has to scale its rows as the others do.
             own[self.site] = None
