@@ -19,6 +19,7 @@ from diamond.runtime.checkpoints import identity
 from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import format_2
+from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import model_transfer, protocol
 from diamond.runtime.federation.changes import RestartError
@@ -224,6 +225,8 @@ def _plan(
         if not record.saved:  # The sites may mend their data, and describe it again.
             replace(record, gathered={}).write(options.run_dir)
         raise
+    # Drawing the initial weights takes several times their size, which no step reuses.
+    return_large_blocks(2**24)
     preflight(study.session, progress.note, study.num_sites)
     return study
 
@@ -239,7 +242,7 @@ def _train(
 ) -> dict[str, Any]:
     """Leads the rounds to the end of the run, and returns its result as JSON."""
     scheme, record = study.session.scheme, reception.record
-    transport = SiteTransport(study, reception, min_sites, options.patience)
+    transport = SiteTransport(study, reception, min_sites, options.patience, run.path)
     saved_steps = [step for step, _ in record.saved]
 
     def should_stop() -> bool:

@@ -10,6 +10,7 @@ import secrets
 import time
 from collections import deque
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.expectations import (
@@ -77,16 +78,22 @@ class SiteTransport:
         reception: Delivers the sites' messages, and has the record of checkpoints.
         min_sites: Sites with which the run goes on.
         patience: Seconds after which a site that owes an answer is dropped.
+        folder: Where the pieces of a large exchange await those of slower sites.
     """
 
     def __init__(
-        self, study: Study, reception: Reception, min_sites: int, patience: float
+        self,
+        study: Study,
+        reception: Reception,
+        min_sites: int,
+        patience: float,
+        folder: Path,
     ) -> None:
         self._study, self._reception = study, reception
         self._record, self._note = reception.record, reception.note
         self._min_sites, self._patience = min_sites, patience
         self._expectations = RoundExpectations(study)
-        self._relay, self._means = Relay(), MeanLog(study, self._note)
+        self._relay, self._means = Relay(folder), MeanLog(study, self._note)
         self._members: dict[int, _Member] = {}
         self._deliveries: deque[Delivery] = deque()
         self._sums: dict[int, dict[int, Sums]] = {}  # by step, then by site

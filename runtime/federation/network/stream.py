@@ -34,7 +34,8 @@ MAX_FRAME_BYTES = len(DATA) + CHUNK_BYTES
 # beats, a cut of a third of the timeout is still survived.
 BEATS_PER_TIMEOUT = 10
 MIN_BEAT_SECONDS = 0.05
-TICK_SECONDS = 0.25
+# A coordinator pays for the ticks of every site, however long a round takes.
+TICK_SECONDS, MIN_TICKS_PER_TIMEOUT = 1.0, 20
 LAST_WORDS_SECONDS = 5.0  # for the peer to learn why its stream has ended
 
 
@@ -242,7 +243,7 @@ class Stream:
     def _watch(self, cancel: Callable[[], object]) -> None:
         """Ends a silent stream, and aborts the call in the end."""
         # Counting ticks leaves out the time during which this process was suspended.
-        tick = min(TICK_SECONDS, self._timeout / BEATS_PER_TIMEOUT)
+        tick = min(TICK_SECONDS, self._timeout / MIN_TICKS_PER_TIMEOUT)
         while not self._has_ended.wait(tick):
             self._silent_seconds += tick * self._is_listening
             self._stalled_seconds += tick * self._is_closing
