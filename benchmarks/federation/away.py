@@ -2,7 +2,7 @@
 
 First its link is cut, and then its process is killed. The model and the exchange are
 those of `thin`, but a step sleeps and has short sequences, so that a lost site leaves
-no cores to the others.
+no cores to the others. The site keeps what it has compiled on its disk.
 """
 
 import os
@@ -14,6 +14,10 @@ from benchmarks.federation.study import Event, Study, open_study
 from benchmarks.federation.thin import NUM_SITES, PERIOD, POLICY, THIN
 
 AWAY_SECONDS, MOST_RETURN_SECONDS, MOST_LOSS = 60, 120, 0.05
+CACHE = (
+    "JAX_COMPILATION_CACHE_DIR=/tmp/compiled",
+    "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=0",
+)
 
 
 def measure(disks: Path, pace: float, heartbeat: int, sets: list[str]) -> bool:
@@ -23,8 +27,9 @@ def measure(disks: Path, pace: float, heartbeat: int, sets: list[str]) -> bool:
     both = (*PLUGIN, f"--heartbeat={heartbeat}")
     options = (f"--set={each}" for each in ("model.context=16", *sets))
     with open_study(disks, NUM_SITES) as study:
+        study.sites[-1].variables = CACHE
         study.start(scheme, POLICY, serve=(*both, *options), join=both)
-        first = study.wait_for_step(PERIOD)
+        first = study.wait_for_step(PERIOD + 2)  # Each fragment has been sent.
         last = _wait_for_time(study, first["time"] + AWAY_SECONDS)
         pace = (last["time"] - first["time"]) / (last["step"] - first["step"])
         print(f"an undisturbed step takes {pace:.2f} s; {_describe_load()}", flush=True)
