@@ -1,6 +1,6 @@
 """The frontier's `thin` at four sites, one of which is away for a minute, twice.
 
-First its link is cut, and then its process is killed. The model and the exchange are
+First its process is killed, and then its link is cut. The model and the exchange are
 those of `thin`, but a step sleeps and has short sequences, so that a lost site leaves
 no cores to the others. The site keeps what it has compiled on its disk.
 """
@@ -25,15 +25,21 @@ def measure(disks: Path, pace: float, heartbeat: int, sets: list[str]) -> bool:
     data = f"data paced {{ batch = {NUM_SITES}; milliseconds = {1000 * pace} }}"
     scheme = THIN.read_text().replace("data text { batch = 16 }", data)
     both = (*PLUGIN, f"--heartbeat={heartbeat}")
-    options = (f"--set={each}" for each in ("model.context=16", *sets))
+    sets = ["model.context=16", "train.checkpoint=1200", *sets]
+    options = (f"--set={each}" for each in sets)
     with open_study(disks, NUM_SITES) as study:
         study.sites[-1].variables = CACHE
         study.start(scheme, POLICY, serve=(*both, *options), join=both)
-        first = study.wait_for_step(PERIOD + 2)  # Each fragment has been sent.
+        # A stop gives the sites a checkpoint, and no other falls into the measurement.
+        study.wait_for_step(1)
+        study.coordinator.process.terminate()
+        study.coordinator.process.wait()
+        study.coordinator.restart()
+        first = study.wait_for_step(study.read_events("met")[-1]["step"] + PERIOD)
         last = _wait_for_time(study, first["time"] + AWAY_SECONDS)
         pace = (last["time"] - first["time"]) / (last["step"] - first["step"])
         print(f"an undisturbed step takes {pace:.2f} s; {_describe_load()}", flush=True)
-        verdicts = [_measure_absence(study, pace, is_cut) for is_cut in (True, False)]
+        verdicts = [_measure_absence(study, pace, is_cut) for is_cut in (False, True)]
         lines = study.coordinator.read_log().splitlines()
     print(*(line for line in lines if "means" in line), sep="\n")
     return all(verdicts)

@@ -5,10 +5,9 @@ READY again after each. The others train on until it is one round behind, or gai
 them no longer. `catch_up` is the site's side.
 """
 
-import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from diamond.compiler.islands.island import Group
@@ -29,7 +28,7 @@ class Position:
 
     step: int
     history: str
-    lap_steps: float = math.inf  # the length of its latest lap
+    lags: list[int] = field(default_factory=list)  # in steps, before each lap
 
 
 def _count_bytes(means: Sequence[Message]) -> int:
@@ -100,13 +99,14 @@ class MeanLog:
         """Returns whether the others should train on without a site that is READY."""
         missed, num_steps = self._list_missed(position), self._end - position.step
         size = format_bytes(_count_bytes(missed))
-        if position.lap_steps == math.inf:
+        if not position.lags:
             self._note(
                 f"site {site} catches up from step {position.step:,} by {size} of "
                 f"means, in place of a state of {format_bytes(self._capacity)}"
             )
-        # Every lap is shorter than the one before, so there is a last one.
-        gains, position.lap_steps = num_steps < position.lap_steps, num_steps
+        # The first lap also loads and compiles. Later ones must shrink, and so end.
+        gains = len(position.lags) < 2 or num_steps < position.lags[-1]
+        position.lags.append(num_steps)
         if len(missed) > 1 and not gains:
             self._note(
                 f"site {site} does not gain on the others, who wait while it applies "
