@@ -5,6 +5,7 @@ sites, plans as they do, and leads them through rounds. See docs/federation.md.
 """
 
 import contextlib
+import itertools
 import math
 import sys
 from collections.abc import Mapping, Sequence
@@ -242,6 +243,8 @@ def _train(
 ) -> dict[str, Any]:
     """Leads the rounds to the end of the run, and returns its result as JSON."""
     scheme, record = study.session.scheme, reception.record
+    if min_sites < study.num_sites:
+        _trace_loss_of_one(study)
     transport = SiteTransport(study, reception, min_sites, options.patience, run.path)
     saved_steps = [step for step, _ in record.saved]
 
@@ -311,6 +314,13 @@ def _train(
         saved_steps = [step for step, _ in record.saved]
         result, _ = collect_result(journal, run, scheme.train, saved_steps)
         return encode_result(result, journal.metrics_log.evaluations)
+
+
+def _trace_loss_of_one(study: Study, num_exchanges: int = 16) -> None:
+    """Traces a smaller group while the sites compile, lest they wait for it later."""
+    steps = filter(study.has_exchange, range(study.num_steps))
+    for step in itertools.islice(steps, num_exchanges):
+        study.island.trace_collectives(step, study.island.full_group[1:])
 
 
 def _make_interruption(record: Record, signal_number: int) -> RunInterruptedError:
