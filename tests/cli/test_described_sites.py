@@ -86,11 +86,14 @@ def join_tidy(study, site):
 def test_sites_get_the_pooled_model_and_send_what_tidy_ones_would(
     tmp_path, monkeypatch, pooled
 ):
-    send, sent = join.MeteredLink.send, []
+    send, sent, marks = join.MeteredLink.send, [], set()
 
     def watch(link, message):
         arrays = (np.asarray(x).tobytes() for x in message.arrays)
-        sent[-1].add((json.dumps(message.header), *arrays))
+        header = dict(message.header)
+        if message.kind == "summary":  # Each folder salts it with a secret of its own.
+            marks.add(bytes.fromhex(header.pop("mark")))
+        sent[-1].add((json.dumps(header), *arrays))
         send(link, message)
 
     monkeypatch.setattr(join.MeteredLink, "send", watch)
@@ -106,6 +109,7 @@ def test_sites_get_the_pooled_model_and_send_what_tidy_ones_would(
         assert read_coefficients(study.run_dir) == pooled
     assert {"scan", "summary", "model"} < {json.loads(x[0])["kind"] for x in sent[0]}
     assert sent[0] == sent[1]
+    assert [*map(len, marks)] == [8] * 6
 
 
 def test_the_commands_of_the_page(tmp_path, monkeypatch, pooled, call):

@@ -7,6 +7,7 @@ import pytest
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.record import read_record
+from diamond.runtime.reports.run import report_run
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import (
     PATIENCE,
@@ -125,6 +126,7 @@ def test_newer_data_and_an_added_site_train_on(tmp_path, monkeypatch):
     study.text = text
     assert len(study.train_again().sites) == 3
     assert list_changes(study) == [(1, 8), (2, 16)]
+    assert "added, which counts from step 16" in report_run(study.run_dir).warnings[-1]
     for party in (study.coordinator, study.sites[2]):
         assert party.count("has w3 in `ward`, which the run began without") == 1
     study.assert_all_have_the_model_of(study.run_dir)

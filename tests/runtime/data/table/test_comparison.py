@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from scipy.stats.mstats import winsorize
 
+import diamond
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
 from diamond.runtime.data.table.comparison import compare_sites
@@ -14,6 +15,7 @@ from diamond.runtime.policy import describe_statistics
 from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import open_session
 from tests.helpers.cohorts import Tables
+from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import Watcher
 
 FILES = "partition = files\n"
@@ -83,7 +85,7 @@ def test_a_regression_is_compared_as_far_as_the_policy_allows(tables):
 
 
 @pytest.mark.slow
-def test_a_new_run_stops_and_a_stored_one_goes_on(tables):
+def test_a_new_run_stops_and_a_stored_one_goes_on(tables, fp64):
     def run(settings):
         scheme, _ = load_text(tables.write_scheme(FILES + settings))
         watcher = Watcher()
@@ -133,3 +135,15 @@ def test_folds_that_are_refused(tables):
     for setting in ("fold = [within(column = x, minimum = 1)]", "may_differ = [x]"):
         with pytest.raises(SchemeError):
             tables.open(setting)
+
+
+@pytest.mark.slow
+def test_predictions_fold_as_training_did(tables, fp64):
+    tables.write(c=["a", "b", "r", "s"] * 15, y=[1, 2, 6, 8] * 15)
+    scheme, _ = load_text(tables.write_scheme(FOLD))
+    run_session(open_session(scheme, tables.folder), tables.folder / "run", Watcher())
+    tables.write("new.csv", c=["b", "r", "unseen"])
+    [values] = diamond.predict(
+        tables.folder / "run", tables.folder / "new.csv"
+    ).values()
+    np.testing.assert_allclose(values.ravel(), [2, 7, 7])
