@@ -48,8 +48,8 @@ def list_disclosures(study: Study, statistics: Sequence[str] = ()) -> list[str]:
         inputs += f": {format_bytes(size)}"
     sections = {
         "once, and passed on to the other sites": statistics or _WITHOUT_PREVIEW[:1],
-        f"in {study.num_steps:,} steps, about {total} with headers, or more if other "
-        "sites have more classes or categories": _describe_rounds(study),
+        f"in up to {study.num_steps:,} steps, about {total} with headers, or more if "
+        "other sites have more classes or categories": _describe_rounds(study),
         "whenever it joins": [
             "its statistics again, and whether its files have changed; the "
             "difference from before shows the rows that have changed"
@@ -76,6 +76,8 @@ _WITHOUT_PREVIEW = (
     "the counts, names and statistics of the columns or classes that the scheme uses",
     "the updates of its exchanges, whose size depends on the other sites' classes",
     "the mean loss of each round, and the sums of metrics over the held-out examples",
+    "with those, its parameters without compression, if the sites' models then differ",
+    "for `auroc`, counts in bins of scores; for `non_finite`, each step not finite",
     "the model, to a site that returns, and at the end with its preprocessing",
     "whenever it joins, its statistics again, and whether its files have changed",
 )

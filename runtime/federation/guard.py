@@ -79,9 +79,8 @@ class GuardedLink:
     def send(self, message: Message) -> None:
         """Forwards a message, and notes which reply it calls for."""
         if message.kind == NON_FINITE:  # The text of an error stays at its site.
-            message = Message(
-                {k: x for k, x in message.header.items() if k != "reason"}
-            )
+            header = {k: x for k, x in message.header.items() if k != "reason"}
+            message = Message(header)
         elif self._study.skips_batches:
             self._check_finite(message)
         if message.kind == READY:
@@ -121,9 +120,8 @@ class GuardedLink:
                 pass  # `PiecewiseLink` has held them against the contribution.
             case "state", "state":
                 step = self._instruction.clock
-                is_whole = list_layouts(message) == self._study.list_common_layouts(
-                    step
-                )
+                layouts = self._study.list_common_layouts(step)
+                is_whole = list_layouts(message) == layouts
                 # Another step would bring the next exchange forward.
                 is_current = is_whole and message.arrays[0] == step
                 require(is_current, "the adoption of a foreign state")
@@ -157,10 +155,8 @@ class GuardedLink:
 
     def _check_round(self, message: Message) -> None:
         study, given = self._study, self._read(message)
-        step, has_state = (
-            given.clock,
-            self._end is not None and self._awaited != "state",
-        )
+        step = given.clock
+        has_state = self._end is not None and self._awaited != "state"
         require(
             # A run that is made longer resumes where it ended.
             given.step == step and (study.is_round_end(step) or given.restores),

@@ -210,7 +210,8 @@ class Reception:
         latest, own = (record.scans, value) if is_scan else (record.marks, mark)
         change = self._find_change(kind, site, latest.get(str(site)), own)
         if change and record.result is not None:
-            self._warn(guest, f"{change}, but the run has ended without that")
+            advice = "serve with more `steps`, or for learning by sums with --refit"
+            self._warn(guest, f"{change}, but the run has ended without that: {advice}")
             return
         if change == changes.CHANGED and changes.must_restart(self._scheme, record):
             record.add_change(site, change)
@@ -274,14 +275,15 @@ class Reception:
 
     def _compare_tables(self) -> bool:
         """Drops the sites that mean other things, and returns whether none does."""
-        scans = self._values[protocol.SCAN]
-        grave = compare_sites(dict(sorted(scans.items())), self._scheme.data, self.note)
-        for difference in grave[:MAX_LINES]:
-            self.note(str(difference))
-        for site in {difference.site for difference in grave}:
-            del scans[site]
-            phrases = "; ".join(x.phrase for x in grave if x.site == site)
-            for guest in [x for x in list(self.guests.values()) if x.site == site]:
+        scans, log = self._values[protocol.SCAN], list[str]()
+        grave = compare_sites(scans, self._scheme.data, log.append)
+        for line in (*log, *map(str, grave[:MAX_LINES])):
+            self.note(line)
+        doubts = self.record.doubts = [x.removeprefix("warning: ") for x in log[1:]]
+        for guest in list(self.guests.values()):
+            guest.warnings = [x for x in doubts if x.startswith(f"site {guest.site} ")]
+            if phrases := "; ".join(x.phrase for x in grave if x.site == guest.site):
+                scans.pop(guest.site, None)
                 guest.awaits = None
                 self.drop(guest, f"{clean_text(shorten(phrases, 300))}: {WAY_OUT}")
         if grave:
@@ -290,7 +292,8 @@ class Reception:
 
     def _note_missing(self, kind: str) -> None:
         missing = [s for s in range(self._num_sites) if s not in self._values[kind]]
-        if missing and kind not in self._answers and kind == self._questions[0].kind:
+        is_first = kind == self._questions[0].kind or self.record.saved
+        if missing and kind not in self._answers and is_first:
             self.note(f"waiting for site {', '.join(map(str, missing))}")
 
     def _answer_questions(self) -> None:
@@ -303,12 +306,10 @@ class Reception:
                     guest.awaits = None
                     guest.owed.expect([then])
                     changed = {change["site"] for change in self.record.changes}
-                    header = {"kind": protocol.GATHERED, "values": self._answers[kind]}
-                    remarks = {
-                        "warnings": guest.warnings,
-                        "has_changed": guest.site in changed,
-                    }
-                    self.send(guest, Message(header | remarks))
+                    header: dict[str, Any] = {"kind": protocol.GATHERED}
+                    header["values"] = self._answers[kind]
+                    header["has_changed"] = guest.site in changed
+                    self.send(guest, Message(header | {"warnings": guest.warnings}))
 
     def _close_question(self, kind: str) -> bool:
         """Fixes the answer once all sites have sent a value, or enough have waited."""

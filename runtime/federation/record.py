@@ -44,6 +44,7 @@ class Record:
         changes: For each site that was added or has changed its data: the `site`,
             `what` happened, and the `step` after which it counts, or None until then.
         num_restarts: How often the run has gone back to describing the data.
+        doubts: The warnings of the latest comparison of all tables.
     """
 
     run: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -60,6 +61,7 @@ class Record:
     marks: dict[str, str] = field(default_factory=dict)
     changes: list[dict[str, Any]] = field(default_factory=list)
     num_restarts: int = 0
+    doubts: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         if not self.scans:  # Version 1 has only the answers.

@@ -139,7 +139,7 @@ def _serve(
         )
         signals = stack.enter_context(record_stop_signals())
         advice = f"invite each with `diamondc invite {options.run_dir} --site N`"
-        if record.saved:
+        if record.saved and study:
             advice = f"{min_sites} of them resume after a minute's wait for the others"
         progress.note(f"listening on {options.listen} for {num_sites} sites; {advice}")
         if not record.gathered:
@@ -199,7 +199,9 @@ def _open_record(
     if text != record.scheme:
         record.scheme, record.result = text, None
         if not record.saved:
-            record.gathered = {}
+            record.gathered, record.left_out = {}, []
+    if record.left_out and scheme.train.non_finite == "stop":  # Sites would refuse.
+        raise SetupError(f"{run.path} has skipped batches: keep `non_finite` as it was")
     if protocol.SUMMARY not in record.gathered:
         record.format = record.format if record.saved else FORMAT_VERSION
         return record, None

@@ -257,9 +257,8 @@ class SiteTransport:
         for site in self._members.values():
             if now > site.asked_at + self._patience:
                 site.asked_at = math.inf
-                self._reception.drop(
-                    site.guest, protocol.describe_silence(self._patience)
-                )
+                reason = protocol.describe_silence(self._patience)
+                self._reception.drop(site.guest, reason)
 
     def _translate(self, member: int, guest: Guest, message: Message) -> None:
         if message.kind == READY:
@@ -297,6 +296,8 @@ class SiteTransport:
             case messages.NON_FINITE:
                 subject = f"site {guest.site} found a value of step {header['step']:,}"
                 message = Message({**header, "reason": f"{subject} not finite"})
+                if site.instruction.ends_run:  # No rollback reaches those that ended.
+                    self._note(f"warning: {subject} not finite, and gave no metrics")
             case "saved":
                 if not self._record_checkpoint(site):
                     return

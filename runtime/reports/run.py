@@ -32,7 +32,7 @@ def report_run(run_dir: Path) -> Report:
     """Reports as much as a run has stored so far, and warns of what is missing."""
     status, run = read_status(run_dir), RunDirectory(run_dir)
     served, steps = read_record(run_dir), run.list_saved_steps()
-    warnings: list[str] = []
+    warnings = [f"Before the first step: {doubt}." for doubt in served.doubts]
     sections: list[Section] = []
     if not status.state.startswith("finished"):
         warnings.append(

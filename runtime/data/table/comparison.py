@@ -29,11 +29,8 @@ class Column(NamedTuple):
 
     def is_unlike(self, other: "Column") -> bool:
         """Returns whether the scales or the shares of missing values are far apart."""
-        if (
-            self.scale
-            and other.scale
-            and meanings.are_far_apart(self.scale, other.scale)
-        ):
+        scales = self.scale, other.scale
+        if all(scales) and meanings.are_far_apart(*scales):
             return True
         if self.gaps is None or other.gaps is None:
             return False
@@ -86,7 +83,8 @@ def compare_sites(
     scans: Mapping[int, Any], config: Any, log: LogFn
 ) -> list[Difference]:
     """Shows the comparison with its warnings, and returns what stops a new study."""
-    columns, patterns = tabulate(scans), getattr(config, "may_differ", ())
+    columns = tabulate(dict(sorted(scans.items())))
+    patterns = getattr(config, "may_differ", ())
     accepted = select_columns(patterns, columns)
     differences = [x for name in columns for x in _compare(name, columns[name])]
     unusual = {each.column for each in differences}
@@ -148,11 +146,11 @@ def _compare(name: str, by_site: Mapping[int, Column]) -> Iterator[Difference]:
         other = (winners or ranking)[0]
         usual = by_site[other]
         phrase = f"has `{name}` as {own}, but site {other} as {usual}"
-        alone = own.labels.difference(
-            *(by_site[x].labels for x in by_site if x != site)
-        )
+        elsewhere = (by_site[x].labels for x in by_site if x != site)
+        alone = own.labels.difference(*elsewhere)
         if winners or own.is_unlike(usual):
-            yield Difference(site, name, phrase, is_grave=bool(winners))
+            advice = "" if winners else ": check its unit and its missing values"
+            yield Difference(site, name, phrase + advice, is_grave=bool(winners))
         elif alone and not rivals[site] and len(own.labels) <= MAX_LABELS:
             phrase = f"is the only one with {format_labels(alone)} in `{name}`"
             yield Difference(site, name, phrase)

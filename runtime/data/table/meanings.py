@@ -51,9 +51,7 @@ def have_other_units(a: Scale, b: Scale) -> bool:
     # A unit multiplies the values and their spread alike.
     factor, stretch = math.hypot(high, wide) / math.hypot(low, narrow), wide / narrow
     gap = abs(high - low) / (narrow + wide)
-    if min(factor, stretch) >= 25:
-        return True
-    if factor >= 8 and gap > 2 and 0.5 < factor / stretch < 2:
+    if min(factor, stretch) >= 25 or (factor >= 8 and 0.5 < factor / stretch < 2):
         return True
     return gap > 5 and any(
         abs(slope * low + shift - high) < 2 * wide and 0.5 < stretch / slope < 2

@@ -1,5 +1,6 @@
 """Sites that mean other things, mend their files, bring more rows or come later."""
 
+import re
 import shutil
 
 import pytest
@@ -125,6 +126,8 @@ def test_newer_data_and_an_added_site_train_on(tmp_path, monkeypatch):
         study.serve()
     study.text = text
     assert len(study.train_again().sites) == 3
+    assert not study.coordinator.count("resume after a minute")  # All are awaited.
+    assert any(x.startswith("waiting for site") for x in study.coordinator.notes)
     assert list_changes(study) == [(1, 8), (2, 16)]
     assert "added, which counts from step 16" in report_run(study.run_dir).warnings[-1]
     for party in (study.coordinator, study.sites[2]):
@@ -157,3 +160,19 @@ def test_sums_end_at_the_solution_of_the_present_rows(tmp_path, monkeypatch, fp6
     shutil.rmtree(tmp_path / "all/run")
     result = serve(study, lambda: study.join(1), (0, 2), refits=True)
     study.assert_equal_to_simulation(result)
+
+
+def test_a_doubt_reaches_its_site_and_the_report(tmp_path, monkeypatch, fp64):
+    study = Consortium(tmp_path, SUMS.replace("site = 3", "site = 2"), monkeypatch)
+    rewrite(study, lambda x: re.sub(r"(x\d+,)", r"\g<1>1", x))  # 100 years older
+    study.train()
+    assert [site.count("check its unit") for site in study.sites] == [0, 1]
+    assert "site 1 has `age`" in " ".join(report_run(study.run_dir).warnings)
+    rewrite(study)
+    study.coordinator.notes.clear()
+    record = read_record(study.run_dir)
+    record.served = [0]  # so that the coordinator waits for the other
+    record.write(study.run_dir)
+    with pytest.raises(SetupError, match="has changed"):
+        serve(study, lambda: study.join(1), ())
+    assert study.sites[1].count("--refit") == study.coordinator.count("--refit") == 1

@@ -14,6 +14,7 @@ from diamond.runtime.data.dataset import no_log
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation import summaries
+from diamond.runtime.federation.disclosure import describe_study
 from diamond.runtime.federation.expectations import Expectations, Expected
 from diamond.runtime.federation.guard import GuardedLink
 from diamond.runtime.federation.meter import Meter
@@ -225,3 +226,10 @@ def test_a_summary_may_count_the_negative_label_that_a_loss_ignores():
     summaries.check_summary(summary, session.scheme)
     data = summaries.make_stand_in(session.scheme, [summary] * 2)
     assert data.counts[0].by_class == {-1: 4, 0: 5}
+
+
+def test_a_site_that_cannot_plan_alone_is_told_of_all_kinds():
+    train = "metrics = [auroc]; non_finite = skip"
+    text = describe_study(load_text(write_scheme("", train=train))[0], 0, "a:1", None)
+    for kind in ("bins of scores", "not finite", "without compression"):
+        assert kind in text

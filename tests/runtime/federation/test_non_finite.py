@@ -6,7 +6,10 @@ import numpy as np
 import pytest
 
 from diamond.runtime.data.sites import SiteDataset
-from tests.helpers.studies import Consortium, kill, write_scheme
+from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.record import Record, read_record
+from diamond.runtime.federation.site_duties import SiteDuties
+from tests.helpers.studies import Consortium, KilledError, kill, write_scheme
 
 pytestmark = pytest.mark.slow
 
@@ -43,3 +46,41 @@ def test_sites_skip_what_one_program_does(
     log = map(json.loads, (study.run_dir / "metrics.jsonl").read_text().splitlines())
     assert [line["left_out"] for line in log if "left_out" in line] == [skipped]
     assert study.coordinator.count("site 1 found a value of step 7 not finite") == 1
+
+
+def test_another_scheme_does_not_inherit_skipped_batches(tmp_path, monkeypatch):
+    study = Consortium(tmp_path, write_scheme(""), monkeypatch)
+    study.coordinator.note = lambda _: kill()
+    with pytest.raises(KilledError):
+        study.serve()
+    Record(scheme="one that diverged", left_out=[0, 1]).write(study.run_dir)
+    with pytest.raises(KilledError):
+        study.serve()
+    assert read_record(study.run_dir).left_out == []
+
+
+def test_skipped_batches_need_the_setting_to_go_on(tmp_path, monkeypatch):
+    study = Consortium(tmp_path, write_scheme(""), monkeypatch)
+    study.coordinator.note = lambda _: kill()
+    with pytest.raises(KilledError):
+        study.serve()
+    record = read_record(study.run_dir)
+    record.saved, record.left_out = [[4, "a"]], [0, 1]
+    record.meta["mesh"] = {"site": 2}
+    record.write(study.run_dir)
+    with pytest.raises(SetupError, match="keep `non_finite`"):
+        study.serve()
+
+
+def test_a_last_evaluation_that_is_not_finite_is_told(tmp_path, monkeypatch):
+    read = SiteDuties._read_held_out
+
+    def spoil_held_out(self):
+        examples, rows = read(self)
+        return examples | {"x": examples["x"] * (1, np.nan)[self._site]}, rows
+
+    monkeypatch.setattr(SiteDuties, "_read_held_out", spoil_held_out)
+    text = write_scheme("", train="non_finite = skip", steps=2)
+    study = Consortium(tmp_path, text, monkeypatch)
+    assert study.train().sites[1] == {}
+    assert study.coordinator.count("warning: site 1 found a value of step 2") == 1
