@@ -52,7 +52,7 @@ def test_sites_get_the_pooled_model_and_send_only_sums(tmp_path, monkeypatch, si
     monkeypatch.setattr(
         join.MeteredLink, "send", lambda link, m: sent.append(m) or send(link, m)
     )
-    result = study.train(Policy(rows=3))
+    result = study.train(Policy(rows=3 if sites < 8 else 1))  # Eight have tiny cells.
     assert_all_have(study, fit_pooled(ROWS))
     with_arrays = [m for m in sent if m.arrays and m.kind != "model"]
     assert len(with_arrays) == sites * result.steps < sites * 10
