@@ -17,7 +17,7 @@ def audit(run: Path, output_format: str) -> None:
     """Show who agreed to what at a site, and what has left it.
 
     RUN is the run directory of `diamondc join`. Its audit.jsonl has a line for each
-    consent, and one with the kind, size and digest of each message.
+    consent, and one with the kind, size and digest of each message (docs/consent.md).
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.runtime.federation.audit import AGREED, SENT, summarize_audit
@@ -36,12 +36,10 @@ def audit(run: Path, output_format: str) -> None:
         times = map(_format_time, (row["first"], row["last"]))
         rows.append([kind, f"{row['messages']:,}", format_bytes(row["bytes"]), *times])
     total = format_bytes(sum(row["bytes"] for row in summary[SENT].values()))
-    lines += [*format_table(rows), f"{total} in all, without the network's headers"]
+    lines += [*format_table(rows), f"{total} in all, without headers and handshakes"]
     if count := summary["damaged_lines"]:
         lines.append(f"warning: {format_count(count, 'line')} cannot be read")
-    for (
-        line
-    ) in lines:  # The log may come from elsewhere, and must not steer a terminal.
+    for line in lines:  # A log from elsewhere must not steer a terminal.
         click.echo("".join(filter(str.isprintable, line)))
 
 

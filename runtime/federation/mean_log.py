@@ -117,12 +117,10 @@ class MeanLog:
     def make_lap(self, position: Position, *, reports: bool) -> list[Message]:
         """Moves a site to the latest exchange, where it is READY if it `reports`."""
         span = {"from": [position.step, position.history], "to": self._end}
-        lap = Message(
-            {"kind": LAP, **span, "history": self._history, "reports": reports}
-        )
+        lap = {"kind": LAP, **span, "history": self._history, "reports": reports}
         missed = self._list_missed(position)
         position.step, position.history = max(position.step, self._end), self._history
-        return [lap, *missed]
+        return [Message(lap), *missed]
 
     def explain_transfer(self, site: int) -> None:
         """Tells the user why a returning site gets the state."""

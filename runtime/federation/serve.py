@@ -138,7 +138,7 @@ def _serve(
             )
         )
         signals = stack.enter_context(record_stop_signals())
-        advice = f"invite each with `diamondc invite {options.run_dir} --site N`"
+        advice = f"invite new ones with `diamondc invite {options.run_dir} --site N`"
         if record.saved and study:
             advice = f"{min_sites} of them resume after a minute's wait for the others"
         progress.note(f"listening on {options.listen} for {num_sites} sites; {advice}")

@@ -153,6 +153,8 @@ class SiteTransport:
         elif message.kind == "results":
             owed.expect(self._open_next_batch(member, site))
         elif message.kind == "rollback":
+            if site.history == self._history:  # Its means lead nowhere any longer.
+                self._means.forget(self._study.num_steps + 1)
             self._members[member] = _Member(site.guest)
             owed.expect([EXPECT_READY])
         awaits_state = message.kind == "train" and site.instruction.receives_state

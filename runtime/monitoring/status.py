@@ -190,6 +190,8 @@ def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:
                 if (has_agreed := sites.get(str(member.rank))) is not None:
                     num_training += member.state == "present"
                     member.state = "present" if has_agreed else "connected"
+                elif member.state == "present":  # at an earlier `serve`
+                    member.state = "awaited"
             if num_training < least:
                 return "waiting"
     return "training"

@@ -27,7 +27,8 @@ from diamond.runtime.islands import messages
 from diamond.runtime.islands.messages import Message, encode_message
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.event_log import EventLog
-from diamond.runtime.storage.sites import name_sites
+from diamond.runtime.storage.sites import name_sites, write_presence
+from diamond.runtime.training.run_directory import open_run
 from tests.helpers.hubs import serving
 from tests.helpers.studies import (
     PATIENCE,
@@ -211,6 +212,9 @@ def test_status_tells_who_is_missing(tmp_path, monkeypatch, call):
         future.result(PATIENCE)
     look()
     assert states == [[state] * 2 for state in ("waiting", "training", "finished")]
+    with open_run(study.run_dir, "study"):  # as when it is served again
+        write_presence(study.run_dir, has_agreed={}, least=2)
+        assert "0 of 2 members are present" in call("status", study.run_dir)[1]
 
 
 def test_pauses_grow_and_vary(tmp_path, monkeypatch, call):

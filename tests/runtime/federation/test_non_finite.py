@@ -1,6 +1,7 @@
 """`non_finite` at sites, of which one meets a batch that it cannot train on."""
 
 import json
+import threading
 
 import numpy as np
 import pytest
@@ -9,7 +10,8 @@ from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.record import Record, read_record
 from diamond.runtime.federation.site_duties import SiteDuties
-from tests.helpers.studies import Consortium, KilledError, kill, write_scheme
+from diamond.runtime.federation.transport import SiteTransport
+from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 
 pytestmark = pytest.mark.slow
 
@@ -84,3 +86,26 @@ def test_a_last_evaluation_that_is_not_finite_is_told(tmp_path, monkeypatch):
     study = Consortium(tmp_path, text, monkeypatch)
     assert study.train().sites[1] == {}
     assert study.coordinator.count("warning: site 1 found a value of step 2") == 1
+
+
+def test_nobody_catches_up_with_steps_that_are_rolled_back(tmp_path, monkeypatch):
+    spoil(monkeypatch, [3])
+    text = write_scheme(
+        "consistency = local(every = 2, outer = nesterov); compression = int8",
+        train="non_finite = skip",
+        steps=4,
+        model="mlp { width = 256; layers = 1 }",
+    )
+    study, is_back = Consortium(tmp_path, text, monkeypatch), threading.Event()
+    welcome = SiteTransport._welcome
+
+    def signal_return(self, *arguments):
+        if self.is_training:
+            is_back.set()
+        welcome(self, *arguments)
+
+    monkeypatch.setattr(SiteTransport, "_welcome", signal_return)
+    study.sites[0].at[2] = lambda: is_back.wait(PATIENCE)
+    study.train()
+    assert is_back.is_set()
+    assert not study.coordinator.count("catches up")
