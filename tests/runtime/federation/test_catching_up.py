@@ -105,6 +105,15 @@ CASES = {
         {},
         LOCAL_OWN,
     ),
+    "phases": (
+        "consistency = synchronous for 8 steps, then local(every = 2, outer = nesterov)"
+        "; compression = ternary",
+        {},
+        LOCAL_OWN,
+    ),
+    "pipelined": ("consistency = pipelined; compression = sign", {}, OWN),
+    "onebit": ("compression = onebit(start = 3)", {}, OWN),
+    "dgc": ("compression = dgc(density = 0.02, warmup = 0)", {}, ("mixers/",)),
     "zero": (DILOCO, {"chips": "parallelism { zero over chip }"}, LOCAL_OWN),
 }
 
