@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from diamond.compiler.step.state import State
+from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.runtime.checkpoints import identity
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.federation.growth import resize_meta
@@ -61,7 +62,10 @@ class ModelStore:
             updated |= store.fingerprint.digests
             if is_newer := may_have_other_data and updated != fields:
                 saved = saved | {"fields": updated}
-            identity.check_identity(saved, store.meta | {"way_out": WAY_OUT})
+            way_out = WAY_OUT
+            if updated != fields and has_private_files(self._study.session.scheme):
+                way_out = "have the coordinator serve with more `steps` or --refit"
+            identity.check_identity(saved, store.meta | {"way_out": way_out})
             if is_newer:
                 self._forget_checksums()
         store.load_checksums()

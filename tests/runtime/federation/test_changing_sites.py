@@ -173,6 +173,6 @@ def test_a_doubt_reaches_its_site_and_the_report(tmp_path, monkeypatch, fp64):
     record = read_record(study.run_dir)
     record.served = [0]  # so that the coordinator waits for the other
     record.write(study.run_dir)
-    with pytest.raises(SetupError, match="has changed"):
+    with pytest.raises(SetupError, match=r"(?s)has changed.*--refit"):
         serve(study, lambda: study.join(1), ())
     assert study.sites[1].count("--refit") == study.coordinator.count("--refit") == 1
