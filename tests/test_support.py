@@ -72,7 +72,9 @@ SCHEMES = {
         data='files = "party{party}.csv"; key = name; target = sick',
     ),
     Need.SERVER: write_scheme(SITES % "centralization = parameter_server"),
-    Need.NON_FINITE: write_scheme(train="non_finite = skip; checkpoint = 2"),
+    Need.NON_FINITE: write_scheme(
+        data=SPLIT, train="non_finite = skip; checkpoint = 2"
+    ),
 }
 # The command of each runner but `compile`, and its exit code for a refusal.
 COMMANDS = {
