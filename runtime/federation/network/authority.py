@@ -82,7 +82,7 @@ class Authority:
         >>> run_dir = Path(tempfile.mkdtemp())
         >>> _ = Authority.create(run_dir, name="study", num_sites=2, address="a.org:70")
         >>> Authority.open(run_dir).invite(1)[:9]
-        'diamond2_'
+        'diamond1_'
     """
 
     def __init__(self, folder: Path) -> None:

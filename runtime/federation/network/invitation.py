@@ -1,6 +1,6 @@
 """An invitation: one word with all that a site needs to find and trust a coordinator.
 
-diamond2_ and, in base 32, which survives a change of case and needs no quoting:
+diamond1_ or diamond2_ and, in base 32, which survives case and needs no quoting:
 33 bytes   the fingerprint: the coordinator's public key, compressed
 16 bytes   the seed of the run's enrolment key (see `certificates.py`)
 16 bytes   the secret that admits one site, once
@@ -21,7 +21,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network.addresses import parse_address
 from diamond.runtime.federation.network.errors import clean_text
 
-PREFIX = "diamond2_"
+PREFIX = "diamond"
 MAX_LENGTH = 2000
 SECRET_BYTES = 16
 _FIELDS = re.compile(rb"(.{33})(.{16})(.{16})(\d{1,9}) (\S+) (.+)", re.DOTALL)
@@ -56,7 +56,8 @@ def format_invitation(invitation: Invitation) -> str:
     data = invitation.fingerprint + invitation.enrolment_seed + invitation.secret
     data += f"{text}\n{invitation.site_name}".rstrip().encode()
     data += zlib.crc32(data).to_bytes(4)
-    return PREFIX + base64.b32encode(data).decode().rstrip("=").lower()
+    version = 2 if invitation.site_name else 1  # Scripts look for `diamond1_`.
+    return f"{PREFIX}{version}_" + base64.b32encode(data).decode().rstrip("=").lower()
 
 
 def read_invitation(text: str) -> Invitation:

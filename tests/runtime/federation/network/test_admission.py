@@ -44,7 +44,7 @@ def assert_refused(run, identity, match, error=RefusedError):
 
 def test_an_invitation_is_one_short_word_that_survives_an_email(tmp_path):
     word = create(tmp_path).invite(2)
-    assert re.fullmatch(r"diamond2_[a-z2-7]{100,160}", word)
+    assert re.fullmatch(r"diamond1_[a-z2-7]{100,160}", word)
     invited = read_invitation(word)
     assert (invited.name, invited.site, invited.address) == (
         "study",
@@ -66,7 +66,7 @@ def test_a_damaged_invitation_is_named_as_such(tmp_path):
     with pytest.raises(SetupError, match="not an invitation"):
         read_invitation("study.diamond")
     with pytest.raises(SetupError, match="another version"):
-        read_invitation(word.replace("diamond2", "diamond3"))
+        read_invitation(word.replace("diamond1", "diamond3"))
 
 
 @pytest.mark.parametrize(
