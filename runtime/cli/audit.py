@@ -17,7 +17,7 @@ def audit(run: Path, output_format: str) -> None:
     """Show who agreed to what at a site, and what has left it.
 
     RUN is the run directory of `diamondc join`. Its audit.jsonl has a line for each
-    consent, and one with the kind, size and digest of each message (docs/consent.md).
+    consent, and one with the kind, size and digest of each message.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.runtime.federation.audit import AGREED, SENT, summarize_audit

@@ -31,6 +31,11 @@ def activate(is_older: bool = True) -> Iterator[None]:
         _IS_ACTIVE.reset(token)
 
 
+def is_active() -> bool:
+    """Returns whether this thread opens such a run."""
+    return _IS_ACTIVE.get()
+
+
 def applies_to(config: object) -> bool:
     """Returns whether these rules apply. A setting that they lack ends them."""
     is_plain = isinstance(config, Table) and not list_cohort_settings(config)

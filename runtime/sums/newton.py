@@ -29,7 +29,7 @@ class Newton:
 
     model: LinearModel
     tolerance: float
-    is_rough: bool = False  # Then no standard errors are wanted.
+    refines_errors: bool = True  # whether it may spend a pass on their last digits
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
         """Returns the parameters of the next pass."""
@@ -150,7 +150,7 @@ class Newton:
             step, descent = (x * reach / max(length, reach) for x in (step, descent))
             loss = totals[LOSS] - descent / 2
             # The covariance is that before the step, so it errs by the step's length.
-            bound *= 1 if model.l2 or self.is_rough else 1e-4
+            bound *= 1e-4 if self.refines_errors and not model.l2 else 1
             # Newton's method squares the error, with the factor of the last two steps.
             is_done |= length**2 <= bound and length**3 <= bound * before**2
         # Steps shrink at least by a constant factor, so the next one is this small.

@@ -5,7 +5,7 @@ from functools import partial
 import numpy as np
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
-from diamond.runtime.data import sampling
+from diamond.runtime.data import format_2, sampling
 from diamond.runtime.sums import families, firth, regression_tables
 from diamond.runtime.sums.closing import add_closing_pass
 from diamond.runtime.sums.contract import Arrays, Columns, FitError, Sums
@@ -23,13 +23,15 @@ def regression(
 ) -> Sums:
     """Builds `linear`, `logistic` or `poisson`."""
     model = families.FAMILIES[type(term)](term, columns)
-    sums = solve_model(Newton(model, tolerance))._replace(measure=model.measure)
+    # A run of format 2 ends at the pass at which its release would have.
+    solver = Newton(model, tolerance, refines_errors=not format_2.is_active())
+    sums = solve_model(solver)._replace(measure=model.measure)
     if isinstance(term, Logistic):
         if term.firth:
             sums = firth.correct_bias(sums, model, tolerance)
         elif term.intercept and columns.num_rows >= sampling.MIN_ROWS_TO_SAMPLE:
             sums = _start_from_sample(
-                sums, solve_model(Newton(model, ROUGH_TOLERANCE, is_rough=True))
+                sums, solve_model(Newton(model, ROUGH_TOLERANCE, refines_errors=False))
             )
     return add_closing_pass(sums, model)
 

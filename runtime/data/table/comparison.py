@@ -12,7 +12,7 @@ from diamond.runtime.data.table.wildcards import select_columns
 
 WAY_OUT = (
     "give the site's codes and units in its description of its data "
-    "(docs/site_data.md), or, if the difference is real, list the column in "
+    "(--site-data), or, if the difference is real, list the column in "
     "`may_differ` of the scheme's table"
 )
 MAX_LABELS = 100  # More are identifiers, which sites need not share.

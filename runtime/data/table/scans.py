@@ -113,7 +113,7 @@ def compare_layouts(scan: Any, layout: Any, other_site: int) -> str | None:
             return escape_text(
                 f"differs in the column `{name}`, which is {has} there and {expected} "
                 f"at site {other_site}: {advice} in the site's description of its data "
-                "(docs/site_data.md)"
+                "(--site-data)"
             )
     if json.dumps(align_scan(scan, layout)[0]) != json.dumps(layout):
         return f"spells its columns unlike site {other_site}: name each in the scheme"

@@ -84,10 +84,10 @@ def test_status_shows_members_and_what_they_have_saved(scheme, tmp_path):
         [shown] = json.loads(show("--format", "json"))
     assert shown["checkpoint"] == 4
     assert [tuple(member.values()) for member in shown["members"]] == [
-        (0, "present", 4, 1),
-        (1, "lost", 6, 1),
-        (2, "present", 0, 0),
-        (3, "awaited", None, 0),
+        (0, "present", 4, 1, None),
+        (1, "lost", 6, 1, None),
+        (2, "present", 0, 0, None),
+        (3, "awaited", None, 0, None),
     ]
     with open_journal(run, scheme, 32, NoProgress()) as journal:
         journal.log_event("started")
