@@ -103,6 +103,11 @@ def format_count(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
+def escape_text(text: str) -> str:
+    """Escapes control characters, which could steer a terminal."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
 def shorten(text: str, limit: int = 40) -> str:
     """Truncates `text` to at most `limit` characters, including the ellipsis.
 

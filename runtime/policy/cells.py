@@ -124,7 +124,8 @@ class _SiteTable:
         self._find_values([*left.variables, *right.variables])
         counts: Any = 0
         for rows in self.iter_rows():
-            sets = self._mark_side(left, rows), self._mark_side(right, rows)
+            marked = self._mark_side(left, rows)
+            sets = marked, marked if right is left else self._mark_side(right, rows)
             above, beside = (np.array([*each.values()], float) for each in sets)
             counts += (above * (rows.weights > 0)) @ beside.T
         first, second = map(list, sets)

@@ -4,7 +4,12 @@ import math
 from collections.abc import Iterable, Sequence
 
 from diamond.compiler.plan import Plan
-from diamond.dsl.diagnostics.wording import format_bytes, format_count, shorten
+from diamond.dsl.diagnostics.wording import (
+    escape_text,
+    format_bytes,
+    format_count,
+    shorten,
+)
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Auroc
 from diamond.dsl.vocabulary.cohort import Among
@@ -20,7 +25,7 @@ from diamond.dsl.vocabulary.roles import (
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.site_summaries import shares_class_counts
-from diamond.runtime.data.table.scans import escape_text, list_measured
+from diamond.runtime.data.table.scans import list_measured
 from diamond.runtime.data.user_arrays import FORMS
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diamond.dsl.diagnostics.wording import format_table
+from diamond.dsl.diagnostics.wording import escape_text, format_table
 
 TERMINAL_WIDTH = 98  # and an indent of two
 UNKNOWN = "-"
@@ -40,7 +40,7 @@ def format_cell(value: object) -> str:
         is_whole = abs(value) < 1e15 and (abs(value) > 1e5 or value == round(value))
         return f"{value:z,.0f}" if is_whole else f"{value:.6g}"
     text = UNKNOWN if value is None else str(value)
-    return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
+    return escape_text(text)
 
 
 def format_records(

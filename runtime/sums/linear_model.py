@@ -78,7 +78,7 @@ class LinearModel(ABC):
 
     def explain_separation(self, names: str, totals: Arrays) -> str:
         """Returns the message if the coefficients of columns grow without bound."""
-        raise NotImplementedError
+        raise NotImplementedError  # Least squares has no such case, and is never asked.
 
     def iter_notes(self, params: Arrays) -> Iterator[str]:
         """Yields what a reader of the result must know."""

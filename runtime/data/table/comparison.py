@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from diamond.dsl.diagnostics.wording import format_table, shorten
+from diamond.dsl.diagnostics.wording import escape_text, format_table, shorten
 from diamond.runtime.data.dataset import LogFn, fold_name
 from diamond.runtime.data.table import meanings
-from diamond.runtime.data.table.scans import Profile, escape_text
+from diamond.runtime.data.table.scans import Profile
 from diamond.runtime.data.table.values import format_value
 from diamond.runtime.data.table.wildcards import select_columns
 

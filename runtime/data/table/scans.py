@@ -11,6 +11,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from diamond.dsl.diagnostics.wording import escape_text
 from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
@@ -118,11 +119,6 @@ def compare_layouts(scan: Any, layout: Any, other_site: int) -> str | None:
     if json.dumps(align_scan(scan, layout)[0]) != json.dumps(layout):
         return f"spells its columns unlike site {other_site}: name each in the scheme"
     return None
-
-
-def escape_text(text: str) -> str:
-    """Escapes a site's control characters, which could steer a terminal."""
-    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def _describe_roles(layout: Any) -> dict[str, str]:
