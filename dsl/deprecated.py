@@ -1,7 +1,8 @@
 """The language as earlier releases had it, and the helpers that all old forms use.
 
-Each layer has one module `deprecated`, and docs/public.md lists their contents. This
-one is imported on the way to the command line, so it imports nothing slow.
+Each layer has one module `deprecated`, and docs/reference/public.md lists their
+contents. This one is imported on the way to the command line, so it imports nothing
+slow.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""The one table of what runs where, which docs/support.md prints.
+"""The one table of what runs where, which docs/reference/support.md prints.
 
 A *need* is something in a valid scheme that a *runner*, an engine or a command, must
 provide for. A runner asks the table once, and names no feature itself.

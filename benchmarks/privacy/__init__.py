@@ -1,1 +1,1 @@
-"""Differential privacy beside Opacus, and an audit: docs/differential_privacy.md."""
+"""Differential privacy beside Opacus, and an audit with planted canaries."""

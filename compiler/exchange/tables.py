@@ -6,7 +6,7 @@ in `contract.py`. The compiler calls `make_mixer` (the communication) and `make_
 (what is averaged, and when) for each exchange between replicas.
 
 To add an algorithm, write its module and add one row here; see
-`docs/adding_an_algorithm.md`.
+`docs/development/adding_an_algorithm.md`.
 """
 
 from collections.abc import Callable, Sequence

@@ -23,7 +23,7 @@ from diamond.compiler.exchange.contract import State
 _ADVICE = (
     "give the state a leading dim for the devices: return "
     "`jax.tree.map(lambda x: x[None], state)` from `shard_map` with the spec "
-    "`P(axis)`, and take `x[0]` inside (see docs/from_jax.md)"
+    "`P(axis)`, and take `x[0]` inside (see docs/guides/from_jax.md)"
 )
 _MISDECLARED = (
     "the state of a `diamond.exchange` differs between devices, but leaves `shard_map` "

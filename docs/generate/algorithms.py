@@ -97,7 +97,7 @@ def _page(family: str, file: Path) -> str:
 def _in_the_language(family: str, row: TermEntry) -> str:
     # Links of the language's own page lead out of this folder.
     rows = [
-        tuple(cell.replace("](#", "](../language.md#") for cell in cells)
+        tuple(cell.replace("](#", "](../reference/language.md#") for cell in cells)
         for cells in arguments_of(row.term)
     ]
     lines = ["## In the language", f"`{row.name}`, a choice of `{family}`."]

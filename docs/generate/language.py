@@ -1,6 +1,6 @@
 """The tables of the language reference, made from the vocabulary.
 
-They are the second half of `docs/language.md`; a test holds the page against them.
+They end `docs/reference/language.md`; a test holds the page against them.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -46,7 +46,10 @@ PLACES = {
     "transform": ("Transforms", "A list, as `terms` of a regression."),
     "summary": ("Summaries", "A list, as `also` of a regression."),
     "order": ("Orders", "A list, as `levels` of `table`."),
-    "column": ("Columns of a site", "A list, as `columns` of [`site`](site_data.md)."),
+    "column": (
+        "Columns of a site",
+        "A list, as `columns` of [`site`](../guides/site_data.md).",
+    ),
     "code": ("Codes of a site", "A list, as `codes` of `column`."),
     "loss": ("Losses", "`loss` of `train`."),
     "metric": ("Metrics", "A list, as `metrics` of `train`."),
@@ -61,7 +64,8 @@ PLACES = {
     "correction": ("Corrections", "`correction` of `local`."),
     "adaptive": (
         "Adaptive periods",
-        "`adaptive` of `local`. See [Search](search.md#a-period-that-adapts).",
+        "`adaptive` of `local`. "
+        "See [Search](../guides/search.md#a-period-that-adapts).",
     ),
     "delays": (
         "Distributions of delays",
@@ -75,7 +79,7 @@ PLACES = {
         "Interruptions",
         "`interruptions` of `hardware`: "
         "`interruptions = hosts(every = 6 h, absence = 5 min)`. See "
-        "[what a lost host costs](many_machines.md#what-a-lost-host-costs).",
+        "[what a lost host costs](../guides/many_machines.md#what-a-lost-host-costs).",
     ),
 }
 FROM_OPTAX = (

@@ -1,4 +1,4 @@
-"""The tables of `docs/support.md`, made from `dsl/support.py`."""
+"""The tables of `docs/reference/support.md`, made from `dsl/support.py`."""
 
 from collections import defaultdict
 from collections.abc import Iterable

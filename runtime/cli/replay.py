@@ -18,7 +18,7 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import RunError
 
-# Allowed deviation from the reference engine, by precision (see docs/fidelity.md).
+# Allowed deviation from the reference engine (see docs/explanation/fidelity.md).
 TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5, "bf16": 2e-3}
 
 

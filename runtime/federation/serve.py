@@ -1,7 +1,7 @@
 """Entry point of `diamondc serve`, the coordinator of sites that share no files.
 
 It has no data and no checkpoint but the final model. It learns the shapes from the
-sites, plans as they do, and leads them through rounds. See docs/federation.md.
+sites, plans as they do, and leads them through rounds. See docs/guides/federation.md.
 """
 
 import contextlib

@@ -3,7 +3,7 @@
 This engine runs each member (model replica along the outermost mesh axis) in a separate
 process, so training continues when one of them fails. The launching process locks the
 run directory, hosts the coordinator that assigns work to members, and writes the logs.
-See docs/actors.md for the user-facing behavior.
+See docs/guides/actors.md for the user-facing behavior.
 """
 
 import contextlib

@@ -18,7 +18,7 @@ from tests.helpers.passes import read_coefficients, train
 from tests.helpers.studies import PATIENCE, Consortium
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fp64")]
-PAGE = (Path(__file__).parents[2] / "docs" / "site_data.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guides/site_data.md").read_text()
 SCHEME, GERMAN, POLICY = re.findall(r"^```diamond\n(.*?)^```$", PAGE, re.M | re.S)
 MONTHS = """site { files = "visits.tsv"; separator = "tab"; columns = [
   column(name = age, own = months, divisor = 12),

@@ -85,7 +85,7 @@ def test_the_printed_commands_train_a_template(call, template):
 def test_the_printed_commands_lead_to_the_study_of_the_manual(call):
     _, run, report = next_commands(call("new", "p", "--template", "study")[1])
     printed = run_diamondc(*run[1:], cwd="p").stdout
-    scheme, shown = (ROOT / "docs/studies.md").read_text().split("```")[3:6:2]
+    scheme, shown = (ROOT / "docs/guides/studies.md").read_text().split("```")[3:6:2]
     assert scheme.partition("\n\n")[2] in Path("p/p.diamond").read_text()
     assert set(shown.splitlines()) <= set(printed.splitlines())
     run_diamondc(*report[1:], cwd="p")

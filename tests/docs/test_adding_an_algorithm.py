@@ -12,7 +12,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("grammar", "dsl", "compiler", "runtime", "diamond", "tests")
 BLOCK = re.compile(r"```python\n# ([\w/.]+)(?:, in (\w+))?\n(.*?)```", re.DOTALL)
-PAGE = ROOT / "docs" / "adding_an_algorithm.md"
+PAGE = ROOT / "docs/development/adding_an_algorithm.md"
 STEPS = BLOCK.findall(PAGE.read_text(encoding="utf-8"))
 
 

@@ -20,11 +20,11 @@ from tests.helpers.launching import environment, wait_for_step
 
 def run_page(name, tmp_path, monkeypatch) -> dict:
     """Runs the code of a page from top to bottom, and returns its names."""
-    page = Path(f"docs/{name}.md").read_text(encoding="utf-8")
+    page = Path(f"docs/guides/{name}.md").read_text(encoding="utf-8")
     code = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     monkeypatch.chdir(tmp_path)
     names: dict = {}
-    exec(compile("\n".join(code), f"docs/{name}.md", "exec"), names)
+    exec(compile("\n".join(code), f"docs/guides/{name}.md", "exec"), names)
     return names
 
 
@@ -71,7 +71,7 @@ def test_from_pytorch(tmp_path, monkeypatch) -> None:
 
 
 def test_what_takes_the_place_of_pytorch_is_in_the_language() -> None:
-    page = Path("docs/from_pytorch.md").read_text(encoding="utf-8")
+    page = Path("docs/guides/from_pytorch.md").read_text(encoding="utf-8")
     cells = "\n".join(re.findall(r"^\| .* \| (.*) \|$", page, re.MULTILINE))
     clauses = re.findall(r"`(\w+ = [^`]+)`", cells)
     blocks = re.findall(r"`(\w+ [^`]*{[^`]*})`", cells)
@@ -89,7 +89,7 @@ def test_what_takes_the_place_of_pytorch_is_in_the_language() -> None:
 
 @pytest.mark.slow
 def test_a_job_on_many_hosts(tmp_path) -> None:
-    page = Path("docs/many_machines.md").read_text(encoding="utf-8")
+    page = Path("docs/guides/many_machines.md").read_text(encoding="utf-8")
     [text, *_] = re.findall(r"^```console\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     commands = text.replace("\\\n", "").removeprefix("$ ").split("\n$ ")
     compare, start, status, stop, resume = map(str.strip, commands)

@@ -14,7 +14,7 @@ from pyarrow import parquet
 from diamond.dsl.load import load_text
 from diamond.runtime.training.session import open_session
 
-PAGE = Path("docs/data.md").read_text(encoding="utf-8")
+PAGE = Path("docs/guides/data.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```diamond\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.helpers import products
 
-PAGE = Path("docs/fidelity.md").read_text(encoding="utf-8")
+PAGE = Path("docs/explanation/fidelity.md").read_text(encoding="utf-8")
 NAMED = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", PAGE)
 
 

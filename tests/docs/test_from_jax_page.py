@@ -1,4 +1,4 @@
-"""The states that docs/from_jax.md saves in a loop of one's own continue bitwise."""
+"""The states that the page on JAX saves in a loop of one's own continue bitwise."""
 
 import jax
 import numpy as np

@@ -1,4 +1,4 @@
-"""What docs/hugging_face.md shows works as it stands there."""
+"""What docs/guides/hugging_face.md shows works as it stands there."""
 
 import re
 import shlex
@@ -14,7 +14,7 @@ from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary.hugging_face import FIXED_OPTIONS
 from diamond.runtime.cli.command import diamondc
 
-PAGE = Path("docs/hugging_face.md").read_text(encoding="utf-8")
+PAGE = Path("docs/guides/hugging_face.md").read_text(encoding="utf-8")
 
 
 def make_llama(folder: Path) -> None:

@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.block_forms import BLOCKS
 from docs.generate.language import PLACES, reference
 from tests.dsl.diagnosing import diagnose
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/reference"
 PAGE = (DOCS / "language.md").read_text(encoding="utf-8")
 MARK = "<!-- From here on the page is made by `docs/generate/language.py`. -->\n"
 INTRODUCTION, _ = PAGE.split(MARK)

@@ -8,12 +8,14 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PAGES = [
-    *sorted((ROOT / "docs").glob("*.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
     *sorted(ROOT.glob("*.md")),
     ROOT / "examples" / "README.md",
 ]
 TOP = "benchmarks|compiler|diamond|docs|dsl|examples|grammar|runtime|tests"
 PATH = re.compile(rf"`((?:{TOP})/[\w./-]*|[\w/]+\.py)`")
+# As in `expert[e](x)`, which is no link.
+SUBSCRIPT = re.compile(r"(?<=\w)\[\w+\]")
 # Files of a reader's own.
 OTHERS = {"my_models.py", "train.py"}
 
@@ -25,8 +27,8 @@ each_page = pytest.mark.parametrize(
 
 @each_page
 def test_links_lead_to_a_file_and_a_section(page: Path) -> None:
-    links = re.findall(r"\]\(([^)#]*)#?([^)]*)\)", page.read_text(encoding="utf-8"))
-    for name, anchor in links:
+    text = SUBSCRIPT.sub("", page.read_text(encoding="utf-8"))
+    for name, anchor in re.findall(r"\]\(([^)#]*)#?([^)]*)\)", text):
         if "://" not in name:
             target = page.parent / name if name else page
             assert target.exists(), name
@@ -67,7 +69,7 @@ def test_modules_that_texts_name_exist() -> None:
     folders = ("benchmarks", "compiler", "docs", "dsl", "examples", "runtime", "tests")
     files = [path for name in folders for path in (ROOT / name).rglob("*.[pm][yd]")]
     # The modules of this page are for its reader to write.
-    files.remove(ROOT / "docs" / "adding_an_algorithm.md")
+    files.remove(ROOT / "docs/development/adding_an_algorithm.md")
     named = {name for path in files for name in MODULE.findall(path.read_text("utf-8"))}
     assert len(named) > 200
     assert not {name for name in named if not _is_known(name)}

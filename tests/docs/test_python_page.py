@@ -1,4 +1,4 @@
-"""The code of docs/python.md runs as it stands there."""
+"""The code of docs/guides/python.md runs as it stands there."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 
 import diamond
 
-PAGE = Path("docs/python.md").read_text(encoding="utf-8")
+PAGE = Path("docs/guides/python.md").read_text(encoding="utf-8")
 CODE = re.findall(r"^```python\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)
 
 
@@ -18,11 +18,11 @@ def test_the_page_runs_from_top_to_bottom(tmp_path, capsys, own_words) -> None:
     text = "\n".join(parts).replace('"runs/', f'"{tmp_path}/')
     names: dict[str, object] = {}
     jax.devices()  # before the page sets flags for its own process
-    exec(compile(text, "docs/python.md", "exec"), names)
+    exec(compile(text, "docs/guides/python.md", "exec"), names)
     printed = capsys.readouterr().out
     assert "accuracy" in printed
     assert "certified: 2 compiled programs" in printed
     assert set(names["weights"]) == {"stages", "hidden", "head"}
     assert names["diloco"].replicas[0].consistency.outer == diamond.Nesterov()
     assert jax.tree.leaves(names["state"])
-    compile(sketch, "docs/python.md", "exec")
+    compile(sketch, "docs/guides/python.md", "exec")

@@ -26,9 +26,9 @@ def _block(start: str, page: str = "README.md") -> str:
 
 
 def test_every_page_is_in_the_table() -> None:
-    pages = {str(path) for path in Path("docs").glob("*.md")}
+    pages = {str(path) for path in Path("docs").glob("[!a]*/*.md")}
     table = README.partition("## Manual")[2].partition("##")[0]
-    assert pages == set(re.findall(r"\((docs/\w+\.md)\)", table))
+    assert pages == set(re.findall(r"\((docs/[^a]\w+/\w+\.md)\)", table))
 
 
 def test_the_scheme_is_the_example() -> None:
@@ -38,30 +38,32 @@ def test_the_scheme_is_the_example() -> None:
 
 def test_the_frontier_shows_the_preset_and_what_was_measured() -> None:
     preset = Path("dsl/presets/sparse_overlap.diamond").read_text(encoding="utf-8")
-    assert _block("replicas over axis {", "docs/frontier.md") in preset
-    page = Path("docs/frontier.md").read_text(encoding="utf-8")
+    assert _block("replicas over axis {", "docs/explanation/frontier.md") in preset
+    page = Path("docs/explanation/frontier.md").read_text(encoding="utf-8")
     for table in format_tables(Results()).split("\n\n"):
         assert table in page
 
 
 def test_planning_shows_the_example_and_what_was_measured() -> None:
-    page = Path("docs/planning.md").read_text(encoding="utf-8")
+    page = Path("docs/guides/planning.md").read_text(encoding="utf-8")
     for table in choices.format_tables(Journal([choices.FILE], print)).split("\n\n"):
         assert table in page
     example = Path("examples/planning/budget.diamond").read_text(encoding="utf-8")
-    assert _block("hardware {", "docs/planning.md") in re.sub(r"  #.*", "", example)
+    assert _block("hardware {", "docs/guides/planning.md") in re.sub(
+        r"  #.*", "", example
+    )
 
 
 def test_what_explain_prints() -> None:
     scheme, _ = load_text(_block("scheme two_sites"))
     session = open_session(scheme, Path("examples"))
     printed = f"{session.program.explain()}\n\n{session.certify()}"
-    for part in _block("exchanges\n", "docs/runs.md").rstrip().split("\n\n"):
+    for part in _block("exchanges\n", "docs/guides/runs.md").rstrip().split("\n\n"):
         assert part in printed
 
 
 def test_what_an_error_looks_like() -> None:
-    page = "docs/language.md"
+    page = "docs/reference/language.md"
     text = _block("# Two sites", page).replace("every = 10", "evry = 10")
     with pytest.raises(SchemeError) as caught:
         load_text(text)

@@ -13,7 +13,7 @@ import diamond
 from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.load import load_text
 
-PAGE = Path("docs/sites.md").read_text(encoding="utf-8")
+PAGE = Path("docs/guides/sites.md").read_text(encoding="utf-8")
 *SCHEMES, POLICY = re.findall(
     r"^```diamond\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL
 )

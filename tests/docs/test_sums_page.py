@@ -14,7 +14,7 @@ from tests.docs.test_beginnings import run_page
 from tests.helpers.islands import fp64 as fp64
 
 pytestmark = pytest.mark.usefixtures("fp64")
-PAGE = Path("docs/sums.md").read_text(encoding="utf-8")
+PAGE = Path("docs/guides/sums.md").read_text(encoding="utf-8")
 
 
 def test_the_hospitals_get_the_fit_of_their_pooled_rows(tmp_path, capsys) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from docs.generate.support import format_tables
 
-PAGE = Path(__file__).parents[2] / "docs" / "support.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/support.md"
 MARK = "<!-- From here on the page is made by `docs/generate/support.py`. -->\n"
 
 

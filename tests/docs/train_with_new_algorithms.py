@@ -1,4 +1,4 @@
-"""Trains with what docs/adding_an_algorithm.md adds, program beside oracle.
+"""Trains with what docs/development/adding_an_algorithm.md adds, program beside oracle.
 
 Each scheme is one of its axes, outermost first: name, size, and what stands over it.
 """

@@ -1,4 +1,4 @@
-"""Lists everything that docs/public.md calls public, as facts about subjects.
+"""Lists everything that docs/reference/public.md calls public, as facts about subjects.
 
 An argument's fact includes its position, so reordering loses a fact as removal does.
 """

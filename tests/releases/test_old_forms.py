@@ -68,7 +68,7 @@ def test_a_moved_name(old):
     with warns_here(NAMES[old]):
         found = getattr(importlib.import_module(module), name)
     assert found is pkgutil.resolve_name(NAMES[old])
-    assert f"`{name}`" in (ROOT / "docs/public.md").read_text()
+    assert f"`{name}`" in (ROOT / "docs/reference/public.md").read_text()
 
 
 def test_names_that_never_were():

@@ -1,4 +1,4 @@
-"""The cryptography of masked sums. docs/masked_sums.md has the protocol.
+"""The cryptography of masked sums. docs/guides/masked_sums.md has the protocol.
 
 An *offer* is a site's P-256 key, a fresh X25519 key, its terms for metrics, and the
 first's signature of the others. From the offers of all sites, each pair derives a
