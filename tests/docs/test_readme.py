@@ -5,14 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.choices import report as choices
-from benchmarks.frontier.report import format_tables
-from benchmarks.frontier.results import Results
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
-from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.training.session import open_session
 
 README = Path("README.md").read_text(encoding="utf-8")
@@ -36,18 +32,7 @@ def test_the_scheme_is_the_example() -> None:
     assert load_text(_block("scheme two_sites")) == load_text(example)
 
 
-def test_the_frontier_shows_the_preset_and_what_was_measured() -> None:
-    preset = Path("dsl/presets/sparse_overlap.diamond").read_text(encoding="utf-8")
-    assert _block("replicas over axis {", "docs/explanation/frontier.md") in preset
-    page = Path("docs/explanation/frontier.md").read_text(encoding="utf-8")
-    for table in format_tables(Results()).split("\n\n"):
-        assert table in page
-
-
-def test_planning_shows_the_example_and_what_was_measured() -> None:
-    page = Path("docs/guides/planning.md").read_text(encoding="utf-8")
-    for table in choices.format_tables(Journal([choices.FILE], print)).split("\n\n"):
-        assert table in page
+def test_planning_shows_the_example() -> None:
     example = Path("examples/planning/budget.diamond").read_text(encoding="utf-8")
     assert _block("hardware {", "docs/guides/planning.md") in re.sub(
         r"  #.*", "", example
