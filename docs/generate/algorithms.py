@@ -11,18 +11,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry, find_term
-from docs.generate.language import arguments_of, table
+from docs.generate.markdown import table
+from docs.generate.settings import COMPILER, FOLDERS, arguments_of
 
-HOME = Path(__file__).parents[2] / "compiler"
-FOLDERS = {
-    "centralization": "exchange/centralization",
-    "consistency": "exchange/consistency",
-    "outer": "exchange/outer",
-    "correction": "exchange/correction",
-    "compression": "exchange/compression",
-    "redundancy": "exchange/redundancy",
-    "strategy": "parallelism",
-}
 TITLES = {
     "centralization": "Centralization: which replicas communicate",
     "consistency": "Consistency: what is exchanged, and when",
@@ -60,7 +51,7 @@ def pages() -> Iterator[Page]:
 
 def _files(family: str) -> list[Path]:
     """Returns the files of a family; beside the strategies stands what they share."""
-    found = sorted((HOME / FOLDERS[family]).glob("*.py"))
+    found = sorted((COMPILER / FOLDERS[family]).glob("*.py"))
     if family == "strategy":
         return [file for file in found if find_term(file.stem, family)]
     return [file for file in found if file.stem != "__init__"]
@@ -95,9 +86,9 @@ def _page(family: str, file: Path) -> str:
 
 
 def _in_the_language(family: str, row: TermEntry) -> str:
-    # Links of the language's own page lead out of this folder.
+    # Links within the page of settings lead out of this folder.
     rows = [
-        tuple(cell.replace("](#", "](../reference/language.md#") for cell in cells)
+        tuple(cell.replace("](#", "](../reference/settings.md#") for cell in cells)
         for cells in arguments_of(row.term)
     ]
     lines = ["## In the language", f"`{row.name}`, a choice of `{family}`."]

@@ -1,9 +1,7 @@
-"""The tables of the language reference, made from the vocabulary.
+"""`docs/reference/settings.md`, made from the vocabulary."""
 
-They end `docs/reference/language.md`; a test holds the page against them.
-"""
-
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from diamond.dsl.check.presets import PRESETS, load_preset
 from diamond.dsl.check.suggestions import describe_family
@@ -23,9 +21,9 @@ from diamond.dsl.vocabulary.optax.signatures import (
     Parameter,
     Signature,
 )
-from diamond.dsl.vocabulary.scheme import Axis, Link
 from diamond.dsl.vocabulary.tables import FAMILIES, TermEntry
 from diamond.dsl.vocabulary.units import QUANTITIES, UNITS
+from docs.generate.markdown import Cells, format_page, table
 
 # A family -> its heading, and where its members stand.
 PLACES = {
@@ -82,41 +80,58 @@ PLACES = {
         "[what a lost host costs](../guides/many_machines.md#what-a-lost-host-costs).",
     ),
 }
-FROM_OPTAX = (
-    "Names and arguments are those of optax, and of `optax.contrib`. An argument "
-    "without a default may be left out unless it is needed."
+INTRODUCTION = (
+    "These are the blocks, settings and terms of [the language](language.md). "
+    "The arguments of an algorithm are on its own page."
 )
+OPTAX = "https://optax.readthedocs.io/en/latest/api"
 KINDS = {"integer": "whole number"}
 SETTINGS = ("setting", "takes", "default", "meaning")
 TERMS = ("term", "argument", "takes", "default", "meaning")
-CALLS = ("name", "a number or a schedule", "other arguments")
-Cells = tuple[str, ...]
+# The statements of a block that are not of the form `setting = value`.
+STATEMENTS = {
+    "axes": [("`AXIS = SIZE`", "a whole number, at least 1", "", "devices along it")],
+    "links": [
+        (
+            "`link AXIS = BANDWIDTH, LATENCY`",
+            "a bandwidth and a time, in [units](#units)",
+            "",
+            "the network along an axis, for each device; the latency may be left out",
+        )
+    ],
+    "strategies": [
+        ("`STRATEGY over AXIS`", "a [strategy](#strategies)", "", "shards a replica"),
+        (
+            '`shard "PATTERN" (DIMS)`',
+            "[names of dims](language.md#names-of-dims)",
+            "",
+            "names the dims of the parameters that match",
+        ),
+    ],
+}
+COMPILER = Path(__file__).parents[2] / "compiler"
+# A family -> the folder with one file for each of its algorithms.
+FOLDERS = {
+    "centralization": "exchange/centralization",
+    "consistency": "exchange/consistency",
+    "outer": "exchange/outer",
+    "correction": "exchange/correction",
+    "compression": "exchange/compression",
+    "redundancy": "exchange/redundancy",
+    "strategy": "parallelism",
+}
 
 
-def reference() -> str:
+def format_settings() -> str:
     """Returns the tables as Markdown: blocks, units, and every term.
 
     Example:
-        >>> "| | `every` | a whole number of steps, at least 1 |" in reference()
+        >>> "| | `epsilon` | a number, from 0.01 to 100 |" in format_settings()
         True
     """
     families = [_family(name, rows) for name, rows in FAMILIES.items()]
     parts = [_blocks(), _units(), *families, _presets(), _optimizers(), _schedules()]
-    return "\n\n".join(parts) + "\n"
-
-
-def table(head: Cells, rows: Iterable[Cells]) -> str:
-    """Writes a table in Markdown.
-
-    Example:
-        >>> print(table(("a", "b"), [("1", "")]))
-        | a | b |
-        |---|---|
-        | 1 | |
-    """
-    cells = [head, ("---",) * len(head), *rows]
-    lines = ["|".join(f" {cell} " if cell else " " for cell in row) for row in cells]
-    return "\n".join(f"|{line}|" for line in lines).replace(" --- ", "---")
+    return format_page("Settings", __name__, [INTRODUCTION, *parts])
 
 
 def _blocks() -> str:
@@ -125,13 +140,14 @@ def _blocks() -> str:
 
 def _block(form: BlockForm) -> str:
     doc = f"{form.doc[0].upper()}{form.doc[1:]}: `{form.example}`"
-    terms = filter(None, ({"axes": Axis, "links": Link}.get(form.body), form.term))
-    fields = [
-        f for term in terms for f in list_fields(term) if not f.spec.is_identifier
+    fields = list_fields(form.term) if form.term else ()
+    rows = STATEMENTS.get(form.body, []) + [
+        (f"`{field.name}`", *_described(field))
+        for field in fields
+        if not field.spec.is_identifier
     ]
-    rows = [(f"`{field.name}`", *_described(field)) for field in fields]
     settings = [table(SETTINGS, rows)] if rows else []
-    return "\n\n".join([f"### `{form.word}`", doc, *settings])
+    return "\n\n".join([f"### The `{form.word}` block", doc, *settings])
 
 
 def _described(field: Field) -> Cells:
@@ -141,7 +157,10 @@ def _described(field: Field) -> Cells:
 def _takes(field: Field) -> str:
     family = field.spec.family
     if family is None:
-        return describe_expected(field)
+        # The example in a diagnostic is of patterns, which suits few of these lists.
+        strings = "a list of strings"
+        expected = describe_expected(field)
+        return strings if expected.startswith(strings) else expected
     heading, _ = PLACES[family]
     link = f"[{describe_family(family)}](#{heading.lower().replace(' ', '-')})"
     if field.item_field is not None:
@@ -174,17 +193,32 @@ def _units() -> str:
 
 def _family(name: str, rows: Sequence[TermEntry]) -> str:
     heading, place = PLACES[name]
-    return "\n\n".join([f"## {heading}", place, _terms(rows)])
+    paged = [row for row in rows if has_page(name, row)]
+    rows = [row for row in rows if row not in paged]
+    links = [
+        (f"[`{row.name}`](../algorithms/{row.name}.md)", _describe(row))
+        for row in paged
+    ]
+    parts = [table(("term", "meaning"), links)] if links else []
+    if rows:
+        parts.append(table(TERMS, (cells for row in rows for cells in _term(row))))
+    return "\n\n".join([f"## {heading}", place, *parts])
 
 
-def _terms(rows: Iterable[TermEntry]) -> str:
-    return table(TERMS, (cells for row in rows for cells in _term(row)))
+def has_page(family: str, row: TermEntry) -> bool:
+    """Whether `docs/algorithms/` has a page with the arguments of a term."""
+    return (
+        family in FOLDERS and (COMPILER / FOLDERS[family] / f"{row.name}.py").exists()
+    )
+
+
+def _describe(row: TermEntry) -> str:
+    # The example is Python, and this page is about the language.
+    return " ".join(str(row.term.__doc__).partition("Example:")[0].split())
 
 
 def _term(row: TermEntry) -> Iterator[Cells]:
-    # The example is Python, and this page is about the language.
-    description = str(row.term.__doc__).partition("Example:")[0]
-    yield f"`{row.name}`", "", "", "", " ".join(description.split())
+    yield f"`{row.name}`", "", "", "", _describe(row)
     for cells in arguments_of(row.term):
         yield "", *cells
 
@@ -217,8 +251,15 @@ def _settings(name: str) -> str:
 
 def _optimizers() -> str:
     heading, place = PLACES["optimizer"]
-    rows = table(CALLS, map(_call, OPTIMIZERS))
-    return f"## {heading}\n\n{place} {FROM_OPTAX}\n\n{rows}"
+    return (
+        f"## {heading}\n\n{place} The names and arguments are those of "
+        f"[optax]({OPTAX}/optimizers.html) and [`optax.contrib`]({OPTAX}/contrib.html),"
+        f" with `lr` for `learning_rate`:\n\n{_list_names(OPTIMIZERS)}"
+    )
+
+
+def _list_names(signatures: Sequence[Signature]) -> str:
+    return ", ".join(f"`{one.name}`" for one in signatures) + "."
 
 
 def _schedules() -> str:
@@ -230,8 +271,8 @@ def _schedules() -> str:
             "Wherever an optimizer takes a number or a schedule. Diamond's own "
             "warm up from 0, and reach `end` at the end of the run:",
             table(("name", "arguments", "meaning"), map(_own, own)),
-            "Those of optax:",
-            table(("name", "arguments"), (_call(one)[::2] for one in others)),
+            f"These are [the schedules of optax]({OPTAX}/optimizer_schedules.html):",
+            _list_names(others),
             "Valid ranges for the arguments of optimizers and schedules. A number "
             "outside its range is an error if it cannot train, such as `adam(b1 = 1)`, "
             "and otherwise a warning:",
@@ -255,22 +296,12 @@ def _ranges() -> str:
 
 
 def _own(signature: Signature) -> Cells:
-    name, _, arguments = _call(signature)
-    return name, arguments, signature.doc
-
-
-def _call(signature: Signature) -> Cells:
-    kinds: dict[bool, list[str]] = {True: [], False: []}
-    for parameter in signature.parameters:
-        kinds[parameter.kind == "schedule"].append(_parameter(parameter))
-    return f"`{signature.name}`", ", ".join(kinds[True]), ", ".join(kinds[False])
+    arguments = ", ".join(map(_parameter, signature.parameters))
+    return f"`{signature.name}`", arguments, signature.doc
 
 
 def _parameter(parameter: Parameter) -> str:
     name = parameter.short_name
     if parameter.default is not None:
         return f"`{name} = {format_term(parameter.default)}`"
-    notes = ["needed"] if parameter.is_required else []
-    if parameter.kind != "schedule":
-        notes = [KINDS.get(parameter.kind, parameter.kind), *notes]
-    return f"`{name}` ({', '.join(notes)})" if notes else f"`{name}`"
+    return f"`{name}` ({KINDS.get(parameter.kind, parameter.kind)}, needed)"
