@@ -82,7 +82,7 @@ check: $(STAMP)
 bench: $(STAMP)
 	$(BIN)/python -m benchmarks
 
-# Needs root and several quiet hours: see docs/explanation/frontier.md.
+# Needs root and several quiet hours: see docs/explanation/measurements.md.
 frontier: $(STAMP)
 	$(PIP) install --quiet --no-build-isolation -e '.[frontier]'
 	$(BIN)/python -m benchmarks.frontier tune

@@ -50,7 +50,7 @@ def list_outcomes(results: Journal, kind: str) -> list[Outcome]:
 
 
 def format_tables(results: Journal) -> str:
-    """Returns the tables of `docs/guides/planning.md`."""
+    """Returns a table of the thin links and one of the fast links, in Markdown."""
     thin = [("task", "link", "choice", "best of the others", "ratio of times")]
     for situation, rival, ratio in list_outcomes(results, "thin"):
         link = f"{format_si(situation.rate, 'bit/s')}, {situation.latency * 1e3:g} ms"

@@ -3,6 +3,11 @@
 It is no part of `make bench`, since it downloads the model and needs `trl` and `peft`.
 Run `python -m benchmarks.fine_tuning`, under `taskset -c 0` to leave out the time that
 idle threads spin. With `--sites`, it instead trains over two sites.
+
+Diamond packs its batches. TRL by default pads them and recomputes activations, and with
+`packing` has Diamond's batch size. Its third variant gets the chats of each of
+Diamond's steps, shares LoRA's random factor among the projections that Diamond fuses,
+and recomputes nothing. All start from Diamond's initial adapters.
 """
 
 import argparse

@@ -5,6 +5,11 @@
 
 Both start from the same weights and see the same batches. Every process runs in a
 network namespace without a way out, which needs root.
+
+Flower runs its deployment runtime with NumPy sites that evaluate nothing, and polls
+every 0.25 s in place of its 1 s and 3 s. It still starts a process for each site and
+round. Diamond has its defaults, and its time includes making keys, compiling, an
+evaluation and checkpoints. At a load above 20, Flower may reject a task's token.
 """
 
 import argparse

@@ -9,6 +9,13 @@
 
 Results are kept in `docs/frontier.jsonl`, and what is there is not measured again:
 delete its lines to measure anew. The stages that time need a quiet machine.
+
+The task is a byte-level transformer on the source of Python's standard library, at a
+constant rate after a warm-up. What is judged is a moving average of the first host's
+own parameters, so that no schedule has to fit a step count that is not known yet, and
+judging needs no exchange. Steps are counted without a network. Step times come from
+four namespaces, two on each core, over whole periods. `same_model` checks that the
+rivals in PyTorch compute what Diamond's equivalent schemes do.
 """
 
 import argparse

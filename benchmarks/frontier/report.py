@@ -2,7 +2,7 @@
 
 import math
 import statistics
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,21 +45,38 @@ class Time(NamedTuple):
     is_bound: bool
 
 
-def format_tables(results: Results) -> str:
-    """Returns the times, their ratios, their factors and the clock, in Markdown."""
+def format_summary(results: Results) -> str:
+    """Returns the tables of the manual: the times, the leads and the clock."""
     rates = RATE_NAMES.values()
     tables = (
-        _format_table(["batch", "", *rates], _list_times(results)),
-        _format_table(["batch", "", "", *rates], _list_ratios(results)),
+        _format_table(["batch", "contender", *rates], _list_times(results)),
         _format_table(
-            ["batch", "", "setting", "lr", "steps by seed", "kB", *rates],
-            _list_factors(results),
+            ["batch", "lead of", *rates], _list_ratios(results, compute_lead, ".2f")
         ),
         _format_table(
-            ["batch", "", "rate", "computed", "clock", "loss"], _list_clocks(results)
+            ["batch", "contender", "rate", "computed", "clock", "loss"],
+            _list_clocks(results),
         ),
     )
     return "\n\n".join(tables)
+
+
+def format_tables(results: Results) -> str:
+    """Returns the summary, the shares of a free network, and the times' factors.
+
+    The factors are the steps of each seed, the kB that a host sends in a step, headers
+    included, and the seconds of a step at each rate.
+    """
+    rates = RATE_NAMES.values()
+    shares = _format_table(
+        ["batch", "share of a free network", *rates],
+        _list_ratios(results, compute_share, ".0%"),
+    )
+    factors = _format_table(
+        ["batch", "contender", "setting", "lr", "steps by seed", "kB", *rates],
+        _list_factors(results),
+    )
+    return "\n\n".join((format_summary(results), shares, factors))
 
 
 def collect_steps(trial: Trial, results: Results) -> Steps:
@@ -137,17 +154,16 @@ def _list_times(results: Results) -> Iterator[list[object]]:
         ]
 
 
-def _list_ratios(results: Results) -> Iterator[list[object]]:
-    measures = (
-        ("lead", compute_lead, ".2f"),
-        ("of a free network", compute_share, ".0%"),
-    )
-    for name, compute, form in measures:
-        for contender, batch in _iter_entries(results):
-            if contender.method is None:
-                ratios = [compute(contender, batch, rate, results) for rate in RATES]
-                cells = [format(x, form) if x else MISSING for x in ratios]
-                yield [batch, contender.title, name, *cells]
+def _list_ratios(
+    results: Results,
+    compute: Callable[[Contender, int, str | None, Results], float | None],
+    form: str,
+) -> Iterator[list[object]]:
+    for contender, batch in _iter_entries(results):
+        if contender.method is None:
+            ratios = [compute(contender, batch, rate, results) for rate in RATES]
+            cells = [format(x, form) if x else MISSING for x in ratios]
+            yield [batch, contender.title, *cells]
 
 
 def _list_factors(results: Results) -> Iterator[list[object]]:

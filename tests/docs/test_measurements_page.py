@@ -1,12 +1,14 @@
-"""The tables that a benchmark prints stand in the manual as they were measured."""
+"""The manual's figures are those of the benchmarks' stored results."""
 
 import re
 from pathlib import Path
 
 from benchmarks.choices import report as choices
-from benchmarks.frontier.report import format_tables
+from benchmarks.frontier.report import format_summary
 from benchmarks.frontier.results import Results
 from diamond.runtime.comparison.journal import Journal
+
+PAGE = "docs/explanation/measurements.md"
 
 
 def _read(path: str) -> str:
@@ -20,12 +22,14 @@ def test_the_frontier_shows_the_preset() -> None:
 
 
 def test_the_tables_of_the_frontier_are_what_was_measured() -> None:
-    page = _read("docs/explanation/frontier.md")
-    for table in format_tables(Results()).split("\n\n"):
-        assert table in page
+    for table in format_summary(Results()).split("\n\n"):
+        assert table in _read(PAGE)
 
 
-def test_the_tables_of_the_planner_are_what_was_measured() -> None:
-    page = _read("docs/guides/planning.md")
-    for table in choices.format_tables(Journal([choices.FILE], print)).split("\n\n"):
-        assert table in page
+def test_the_figures_of_the_planner_are_what_was_measured() -> None:
+    page, results = " ".join(_read(PAGE).split()), Journal([choices.FILE], print)
+    thin = [outcome.ratio for outcome in choices.list_outcomes(results, "thin")]
+    fast = [outcome.ratio for outcome in choices.list_outcomes(results, "fast")]
+    assert f"10 % of the best in {sum(x <= 1.1 for x in thin)} of {len(thin)} " in page
+    assert f"takes {min(thin):.2f} to {max(thin):.2f} times" in page
+    assert f"a convnet in {sum(x <= 1 for x in fast)} of {len(fast)} " in page
