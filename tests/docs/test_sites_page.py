@@ -1,4 +1,4 @@
-"""The schemes of the page about sites train, and keep to the policy that it shows."""
+"""The schemes of the pages about sites train, and keep to the policy that they show."""
 
 import dataclasses
 import re
@@ -7,16 +7,18 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pytest
-from pyarrow import parquet
+from pyarrow import csv
 
 import diamond
 from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.load import load_text
 
-PAGE = Path("docs/guides/sites.md").read_text(encoding="utf-8")
-*SCHEMES, POLICY = re.findall(
-    r"^```diamond\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL
+PAGES = "".join(
+    Path(f"docs/guides/{name}.md").read_text(encoding="utf-8")
+    for name in ("sites", "federation")
 )
+ARRAYS, POLICY, TABLE = re.findall(r"^```diamond\n(.*?)^```$", PAGES, re.M | re.S)
+SCHEMES = [ARRAYS, TABLE]
 
 
 @pytest.mark.fast_cases("text0")
@@ -29,11 +31,10 @@ def test_schemes_train(text: str, tmp_path: Path) -> None:
         np.savez(tmp_path / f"site{site}/records.npz", x=x, y=y)
         if "data table" in text:
             columns = {"age": x[:, 0], "dose": x[:, 1], "recovered": y}
-            table = pa.table({**columns, "ward": [f"{site}"] * 60})
-            parquet.write_table(table, tmp_path / f"site{site}/a.parquet")
+            csv.write_csv(pa.table(columns), tmp_path / f"site{site}.csv")
     scheme, warnings = load_text(f"scheme page\n{text}")
     assert not warnings
-    train = dataclasses.replace(scheme.train, steps=50)
+    train = dataclasses.replace(scheme.train, steps=50, evaluate=None)
     short = dataclasses.replace(scheme, train=train)
     result = diamond.run(short, tmp_path / "run", tmp_path)
     assert len(result.sites) == scheme.mesh[0].size
@@ -47,5 +48,5 @@ def test_the_policy_refuses_one_of_the_schemes() -> None:
     ]
     assert found == [[]] * len(SCHEMES)
     often = ["replicas.site.consistency.every=10"]
-    scheme, _ = load_text(SCHEMES[0], overrides=often)
+    scheme, _ = load_text(ARRAYS, overrides=often)
     assert len(list(check_policy(dataclasses.replace(scheme, policy=policy)))) == 2
