@@ -12,7 +12,7 @@ operations in jaxpr order and approximates XLA's buffer assignment:
   adds its internal peak.
 
 Sets of operations are integer bitsets, with bit i for operation i.
-`docs/explanation/fidelity.md` compares the estimates with XLA's numbers.
+`docs/explanation/measurements.md` compares the estimates with XLA's numbers.
 """
 
 from collections import defaultdict
