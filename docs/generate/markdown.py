@@ -1,5 +1,6 @@
 """What the generated pages have in common."""
 
+import re
 from collections.abc import Iterable
 
 Cells = tuple[str, ...]
@@ -9,6 +10,18 @@ def format_page(title: str, generator: str, parts: Iterable[str]) -> str:
     """Returns a page that tells its editor which module to change instead."""
     mark = f"<!-- This page is made by `{generator.replace('.', '/')}.py`. -->"
     return "\n\n".join([f"# {title}", mark, *parts]) + "\n"
+
+
+def escape(text: str) -> str:
+    r"""Protects what Markdown would read as markup, outside of backticks.
+
+    Example:
+        >>> print(escape("*.csv or `*.npz`"))
+        \*.csv or `*.npz`
+    """
+    marks = r"`[^`]*`|[*|<]|\b_"
+    escapes = {"*": r"\*", "|": r"\|", "_": r"\_", "<": "&lt;"}
+    return re.sub(marks, lambda match: escapes.get(match[0], match[0]), text)
 
 
 def table(head: Cells, rows: Iterable[Cells]) -> str:

@@ -161,12 +161,17 @@ def _takes(field: Field) -> str:
         strings = "a list of strings"
         expected = describe_expected(field)
         return strings if expected.startswith(strings) else expected
-    heading, _ = PLACES[family]
-    link = f"[{describe_family(family)}](#{heading.lower().replace(' ', '-')})"
+    link = format_link(describe_family(family), family)
     if field.item_field is not None:
         article = "an" if describe_family(family)[0] in "aeiou" else "a"
         return f"a list, each {article} {link}"
     return f"{link}, may be scheduled" if field.spec.allows_schedule else link
+
+
+def format_link(text: str, family: str, page: str = "") -> str:
+    """Returns a link to the section of a family."""
+    heading, _ = PLACES[family]
+    return f"[{text}]({page}#{heading.lower().replace(' ', '-')})"
 
 
 def _default(field: Field) -> str:

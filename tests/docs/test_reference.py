@@ -1,15 +1,20 @@
 """The generated pages of the reference are those of the code."""
 
+import re
 from pathlib import Path
 
 import pytest
 
+import diamond
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.vocabulary import FAMILIES
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.block_forms import BLOCKS
+from docs.generate.api import format_api
+from docs.generate.commands import VARIABLES, format_commands
 from docs.generate.settings import PLACES, format_settings, has_page
 from tests.dsl.diagnosing import diagnose
+from tests.releases import surface
 
 DOCS = Path(__file__).parents[2] / "docs"
 
@@ -38,3 +43,36 @@ def test_every_argument_is_in_its_section_or_on_a_linked_page(family: str) -> No
             text = section
         for field in list_fields(row.term):
             assert f"| `{field.name}` |" in text
+
+
+def test_the_commands_are_those_of_the_help(golden) -> None:
+    golden(DOCS / "reference/commands.md", format_commands())
+
+
+def test_every_public_option_is_in_the_section_of_its_command() -> None:
+    page = format_commands()
+    for command, facts in surface.list_flags():
+        if not command.endswith(surface.REQUIRED):
+            section = page.split(f"## `{command}`\n")[1].split("\n## ")[0]
+            for flag in (fact for fact in facts if fact.startswith("-")):
+                for word in flag.split("="):
+                    assert re.search(f"`{word}[` ]", section), (command, flag)
+
+
+def test_the_variables_are_those_of_the_source() -> None:
+    files = [*Path("compiler").rglob("*.py"), *Path("runtime").rglob("*.py")]
+    text = "".join(file.read_text(encoding="utf-8") for file in files)
+    named = set(re.findall(r'"([A-Z]+_[A-Z_]+)"', text))
+    # With these, the launcher tells its own children where to find it.
+    named -= {"DIAMOND_COORDINATOR_SOCKET", "DIAMOND_COORDINATOR_HEARTBEAT"}
+    assert {name for name in named if "DIAMOND" in name} <= set(VARIABLES) <= named
+
+
+def test_the_api_is_that_of_the_docstrings(golden) -> None:
+    golden(DOCS / "reference/api.md", format_api())
+
+
+def test_every_public_name_is_in_the_api() -> None:
+    page = format_api()
+    names = [f"`diamond.{name}`" for name in dir(diamond) if name != "exchange"]
+    assert [name for name in names if name not in page] == []

@@ -1,0 +1,97 @@
+"""`docs/reference/commands.md`, made from what `diamondc --help` prints."""
+
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+
+import click
+
+from diamond.runtime.cli.command import diamondc
+from docs.generate.markdown import Cells, escape, format_page, table
+
+# A test holds these against the variables that the source names.
+VARIABLES = {
+    "DIAMONDC_TRACEBACKS": "If set, the tracebacks of library threads are shown.",
+    "DIAMONDC_DATA_CACHE_GIB": "Limits the cache of data from buckets; by default 50.",
+    "DIAMOND_ATTENTION": "`blockwise` turns the fused kernels of attention off.",
+    "XDG_CACHE_HOME": "Holds the caches, in `diamondc/`; by default `~/.cache`.",
+    "NO_COLOR": "If set, output has no colours.",
+    "FORCE_COLOR": "If set, output has colours even outside a terminal.",
+    "JAX_PLATFORMS": "`cpu` keeps a run off the accelerators.",
+    "JAX_LOCAL_DEVICE_IDS": "Lists the GPUs of its host that a process may use.",
+    "JAX_COORDINATOR_BIND_ADDRESS": "The address on which process 0 listens.",
+    "XLA_FLAGS": "Goes to XLA. Diamond adds the number of virtual CPU devices.",
+}
+ELSEWHERE = (
+    "The guides name the variables of [buckets](../guides/buckets.md), "
+    "[schedulers](../guides/many_machines.md) and [Ray](../guides/actors.md)."
+)
+
+
+def format_commands() -> str:
+    """Returns the page: each command with its options, exit codes and variables."""
+    parent = click.Context(diamondc, info_name="diamondc")
+    commands = {
+        name: diamondc.get_command(parent, name)
+        for name in diamondc.list_commands(parent)
+    }
+    overview = [
+        (f"[`{name}`](#diamondc-{name})", command.get_short_help_str(limit=200))
+        for name, command in commands.items()
+    ]
+    parts = [table(("command", "what it does"), overview)]
+    for name, command in commands.items():
+        parts += _describe(click.Context(command, parent, info_name=name))
+    codes = re.findall(r"^  (\d+) +(.*)$", diamondc.epilog, re.MULTILINE)
+    variables = [(f"`{name}`", meaning) for name, meaning in VARIABLES.items()]
+    parts += [
+        "## Exit codes",
+        table(("code", "meaning"), codes),
+        "## Environment variables",
+        table(("variable", "meaning"), variables),
+        ELSEWHERE,
+        *_format_text(diamondc.epilog.split("\n\n")[-1], level="## "),
+    ]
+    return format_page("Commands", __name__, parts)
+
+
+def _describe(context: click.Context) -> Iterator[str]:
+    command = context.command
+    usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
+    yield f"## `{context.command_path}`"
+    yield f"```text\n{usage}\n```"
+    yield from _format_text(command.help)
+    options = [
+        _describe_option(option)
+        for option in command.params
+        if isinstance(option, click.Option) and not option.hidden
+    ]
+    if options:
+        yield table(("option", "meaning", "default"), options)
+    yield from _format_text(command.epilog or "")
+
+
+def _describe_option(option: click.Option) -> Cells:
+    """Reads the option's own fields, since click's layout changes between versions."""
+    name = ", ".join(f"`{flag}`" for flag in (*option.opts, *option.secondary_opts))
+    meaning = escape(" ".join((option.help or "").split()))
+    if choices := getattr(option.type, "choices", ()):
+        meaning += f" Takes {', '.join(f'`{choice}`' for choice in choices)}."
+    elif not option.is_flag:
+        name = f"{name[:-1]} {option.metavar or option.type.name.upper()}`"
+    default = f"`{option.default}`" if option.show_default else ""
+    return name, meaning, "needed" if option.required else default
+
+
+def _format_text(text: str, level: str = "") -> Iterator[str]:
+    """Yields the paragraphs of a help text, and as code those that click keeps."""
+    for paragraph in filter(None, inspect.cleandoc(text).split("\n\n")):
+        if not paragraph.startswith("\b"):
+            yield escape(" ".join(paragraph.split()))
+            continue
+        lines = paragraph.splitlines()[1:]
+        if lines[0].endswith(":"):
+            title = lines.pop(0)
+            yield level + title.removesuffix(":") if level else title
+        yield "```text\n" + textwrap.dedent("\n".join(lines)) + "\n```"
