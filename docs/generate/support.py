@@ -9,7 +9,7 @@ from diamond.dsl.support import RUNNERS, WORKS, Need, get_cell
 def format_tables() -> str:
     """Returns the verdict of every cell, and the reason of each that has one."""
     names = [name.replace("diamondc ", "") for name in RUNNERS.values()]
-    verdicts = [["", *names], ["---"] * (len(names) + 1)]
+    verdicts = [["the scheme has", *names], ["---"] * (len(names) + 1)]
     reasons = [["the scheme has", "with", "verdict", "why", "instead"], ["---"] * 5]
     for need in Need:
         cells = [get_cell(need, runner) for runner in RUNNERS]
@@ -21,7 +21,7 @@ def format_tables() -> str:
         for (verdict, reason, advice), group in runners.items():
             reason = reason.replace("`{model}`", "the model")
             reasons.append([need.value, ", ".join(group), verdict, reason, advice])
-    heading = "## Why, and what works instead\n"
+    heading = "### Why, and what works instead\n"
     return "\n".join([_format_rows(verdicts), heading, _format_rows(reasons)])
 
 

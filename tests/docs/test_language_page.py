@@ -28,7 +28,7 @@ def test_an_example_is_accepted_and_laid_out_as_fmt_does(text: str) -> None:
 
 @pytest.mark.parametrize("command", OVERRIDES)
 def test_an_override_is_accepted_and_changes_the_scheme(command: str) -> None:
-    source = Source("two_sites.diamond", EXAMPLES[0])
+    source = Source("warm_start.diamond", EXAMPLES[0])
     _, _, name, _, override = shlex.split(command)
     changed, found = diagnose(source, [override])
     assert not found
@@ -37,7 +37,7 @@ def test_an_override_is_accepted_and_changes_the_scheme(command: str) -> None:
 
 
 def test_there_are_examples() -> None:
-    assert len(EXAMPLES) == 10
+    assert len(EXAMPLES) == 9
     assert len(OVERRIDES) == 11
 
 

@@ -1,6 +1,10 @@
 """What the README and the pages behind it show is what a user sees."""
 
 import re
+import shutil
+import subprocess
+import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -10,6 +14,7 @@ from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
 from diamond.runtime.training.session import open_session
+from tests.helpers.launching import environment
 
 README = Path("README.md").read_text(encoding="utf-8")
 
@@ -21,10 +26,39 @@ def _block(start: str, page: str = "README.md") -> str:
     return found
 
 
-def test_every_page_is_in_the_table() -> None:
-    pages = {str(path) for path in Path("docs").glob("[!a]*/*.md")}
-    table = README.partition("## Manual")[2].partition("##")[0]
-    assert pages == set(re.findall(r"\((docs/[^a]\w+/\w+\.md)\)", table))
+def test_the_index_lists_every_page_once() -> None:
+    index = Path("docs/README.md").read_text(encoding="utf-8")
+    listed = re.findall(r"^- \[.*?\]\((\w+/\w+\.md)\)", index, re.MULTILINE)
+    pages = {str(path.relative_to("docs")) for path in Path("docs").glob("*/*.md")}
+    pages = {page for page in pages if not re.match("algorithms/[a-z]", page)}
+    assert sorted(listed) == sorted(pages)
+
+
+def test_every_extra_for_users_is_listed() -> None:
+    project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))
+    extras = set(project["project"]["optional-dependencies"])
+    cells = re.findall(r"^\| (`.*?) \|", README.partition("## Extras")[2], re.MULTILINE)
+    listed = set(re.findall(r"`([\w-]+)`", " ".join(cells)))
+    assert listed == extras - {"check", "frontier", "huggingface", "test"}
+
+
+@pytest.mark.slow
+def test_the_output_is_that_of_the_run(tmp_path: Path) -> None:
+    command, *shown = _block("$ diamondc run").splitlines()
+    (tmp_path / "examples").mkdir()
+    shutil.copy("examples/two_sites.diamond", tmp_path / "examples")
+    words = [sys.executable, "-m", "diamond.runtime.cli", *command.split()[2:]]
+    printed = subprocess.check_output(words, cwd=tmp_path, env=environment(), text=True)
+    for line, expected in zip(printed.splitlines(), shown, strict=True):
+        label, _, number = expected.rpartition(" ")
+        if "loss" in label or "accuracy" in label:
+            # Rounding differs between processors, and training amplifies it.
+            found = float(line.removeprefix(label))
+            assert found == pytest.approx(float(number), abs=0.03)
+        elif "per second" in label:
+            assert line.startswith(label)
+        else:
+            assert line == expected.replace("...", str(tmp_path.resolve()))
 
 
 def test_the_scheme_is_the_example() -> None:
@@ -52,6 +86,6 @@ def test_what_an_error_looks_like() -> None:
     text = _block("# Two sites", page).replace("every = 10", "evry = 10")
     with pytest.raises(SchemeError) as caught:
         load_text(text)
-    source = Source("two_sites.diamond", text)
+    source = Source("warm_start.diamond", text)
     shown = render_all(caught.value.diagnostics, source)
     assert shown.startswith(_block("error[", page))

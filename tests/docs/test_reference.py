@@ -10,6 +10,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.vocabulary import FAMILIES
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.block_forms import BLOCKS
+from diamond.runtime.storage import run_layout
 from docs.generate.api import format_api
 from docs.generate.commands import VARIABLES, format_commands
 from docs.generate.settings import PLACES, format_settings, has_page
@@ -76,3 +77,11 @@ def test_every_public_name_is_in_the_api() -> None:
     page = format_api()
     names = [f"`diamond.{name}`" for name in dir(diamond) if name != "exchange"]
     assert [name for name in names if name not in page] == []
+
+
+def test_the_table_of_a_runs_files_has_those_of_the_layout() -> None:
+    page = (DOCS / "reference/public.md").read_text(encoding="utf-8")
+    table = page.partition("## The files of a run")[2].partition("\n## ")[0]
+    names = re.findall(r"^(\S+) {2,}", run_layout.__doc__, re.MULTILINE)
+    assert len(names) > 15
+    assert [name for name in names if f"`{name}" not in table] == []
