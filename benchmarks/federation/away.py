@@ -3,12 +3,14 @@
 First its process is killed, and then its link is cut. The model and the exchange are
 those of `thin`, but a step sleeps and has short sequences. That site has a core to
 itself, as if it were another machine: it takes none from the others when it restarts,
-and leaves them none when it is lost.
+and leaves them none when it is lost. The machine's speed drifts, so the others' loss is
+counted against the undisturbed minutes on both sides of an absence.
 """
 
 import os
 import time
 from pathlib import Path
+from statistics import fmean
 
 from benchmarks.federation.faults import PLUGIN
 from benchmarks.federation.study import Event, Study, open_study
@@ -35,17 +37,24 @@ def measure(disks: Path, pace: float, heartbeat: int, sets: list[str]) -> bool:
         study.coordinator.process.terminate()
         study.coordinator.process.wait()
         study.coordinator.restart()
-        first = study.wait_for_step(study.read_events("met")[-1]["step"] + PERIOD)
-        last = _wait_for_time(study, first["time"] + AWAY_SECONDS)
-        pace = (last["time"] - first["time"]) / (last["step"] - first["step"])
-        print(f"an undisturbed step takes {pace:.2f} s; {_describe_load()}", flush=True)
-        verdicts = [_measure_absence(study, pace, is_cut) for is_cut in (False, True)]
+        study.wait_for_step(study.read_events("met")[-1]["step"] + PERIOD)
+        paces = [_measure_pace(study)]
+        verdicts = [_measure_absence(study, paces, is_cut) for is_cut in (False, True)]
         lines = study.coordinator.read_log().splitlines()
     print(*(line for line in lines if "means" in line or "respond" in line), sep="\n")
     return all(verdicts)
 
 
-def _measure_absence(study: Study, pace: float, is_cut: bool) -> bool:
+def _measure_pace(study: Study) -> float:
+    first = study.read_events("met")[-1]
+    last = _wait_for_time(study, first["time"] + AWAY_SECONDS)
+    pace: float = (last["time"] - first["time"]) / (last["step"] - first["step"])
+    print(f"an undisturbed step takes {pace:.2f} s; {_describe_load()}", flush=True)
+    return pace
+
+
+def _measure_absence(study: Study, paces: list[float], is_cut: bool) -> bool:
+    """Appends to `paces` that of the undisturbed minute after the absence."""
     site, first = study.sites[-1], study.read_events("met")[-1]
     site.line.is_cut = is_cut
     if not is_cut:
@@ -57,6 +66,7 @@ def _measure_absence(study: Study, pace: float, is_cut: bool) -> bool:
     returned, middle = time.time(), study.read_events("met")[-1]
 
     def find_full_rounds() -> list[Event]:
+        time.sleep(1)  # Reading the events holds up this process's relays.
         later = (x for x in study.read_events("met") if x["time"] > returned)
         return [x for x in later if len(x["places"]) == NUM_SITES]
 
@@ -66,7 +76,8 @@ def _measure_absence(study: Study, pace: float, is_cut: bool) -> bool:
     study.wait_until(find_full_rounds, "the site's return")
     seconds = find_full_rounds()[0]["time"] - returned
     last = _wait_for_time(study, returned + max(seconds, MOST_RETURN_SECONDS))
-    span = last["time"] - first["time"]
+    paces.append(_measure_pace(study))
+    pace, span = fmean(paces[-2:]), last["time"] - first["time"]
     loss = count_lost_seconds(first, last) / span
     print(
         f"{'cut' if is_cut else 'killed'}: it has finished a round {seconds:.0f} s "
