@@ -47,6 +47,12 @@ class PortInUseError(SetupError):
     """Another program is listening on the coordinator's port."""
 
 
+class UnavailableError(SetupError):
+    """A service does not answer, so the same command may succeed later."""
+
+    exit_code = 69  # EX_UNAVAILABLE in <sysexits.h>.
+
+
 class RunError(Failure):
     """Training failed after it started, e.g. on a NaN loss or a full disk."""
 

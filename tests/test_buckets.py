@@ -332,7 +332,8 @@ def test_a_store_that_cannot_be_used_stops_the_run_at_once(
     lab, url, variables, message
 ):
     lab.store.set_faults("lax" if "lax" in url else "none")
-    output = lab.call("run", "alone.diamond", "--out", url, code=2, **variables)
+    code = 69 if message == "does not answer" else 2
+    output = lab.call("run", "alone.diamond", "--out", url, code=code, **variables)
     assert message in output
     assert not re.search(r"step \d|127.0.0.1", output)
 

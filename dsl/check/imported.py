@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.dsl.check.pretrained_files import advise_download
-from diamond.dsl.legality.data import find_path_problem
+from diamond.dsl.legality.data import advise_path, find_path_problem
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.imported import GRAPH_FILE, REQUIRED_FILES, get_folder
@@ -23,7 +23,7 @@ def advise_import(name: str) -> str:
 def find_import_problem(root: Path, name: str) -> tuple[str, str] | None:
     """Says what a folder lacks and what to do, or returns None."""
     if reason := find_path_problem(name):
-        return f"`{name}` {reason}", "use a folder in the scheme's directory"
+        return f"`{name}` {reason}", advise_path(name, "a folder")
     missing = [x for x in REQUIRED_FILES if not os.path.lexists(root / name / x)]
     advice = f"write it with `diamondc import FOLDER --to {shlex.quote(name)}`"
     if not os.path.lexists(root / name):

@@ -119,7 +119,7 @@ def check_data_paths(source: Data | None) -> Iterator[Finding]:
     for argument, name in get_path_arguments(source).items():
         # An argument may be unset, and `held_out` may be a fraction.
         if isinstance(name, str) and (reason := find_path_problem(name)):
-            fix = "use files in the scheme's directory"
+            fix = advise_path(name, "files")
             yield Finding("D141", f"`{name}` {reason}", ("data", argument), help=fix)
 
 
@@ -144,6 +144,14 @@ def _find_suffix_problem(source: Arrays) -> Finding | None:
     return None
 
 
+def advise_path(name: str, noun: str) -> str:
+    """Returns the way out of a problem that `find_path_problem` has found."""
+    advice = f"use {noun} in the scheme's directory"
+    if is_url(name):
+        advice += ", or below a bucket's folder that `--data-root` names"
+    return advice
+
+
 def find_path_problem(name: str) -> str | None:
     """Returns the reason why a scheme may not read `name`, or None if it may.
 
@@ -155,7 +163,7 @@ def find_path_problem(name: str) -> str | None:
         ("is outside the scheme's directory", None)
     """
     if is_url(name):
-        return "is a URL, but only local files are supported"
+        return "is a URL, but a scheme names only paths"
     if "\0" in name or not name:
         return "is not a file name"
     path = PurePath(name)

@@ -6,7 +6,7 @@ model and trains low-rank adapters (LoRA) instead. The weights are not opened he
 
 from collections.abc import Iterator
 
-from diamond.dsl.legality.data import find_path_problem
+from diamond.dsl.legality.data import advise_path, find_path_problem
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
@@ -32,7 +32,7 @@ def _check_weights(
     if weights_file is None:
         return
     if reason := find_path_problem(weights_file):
-        advice = "use weights in the scheme's directory"
+        advice = advise_path(weights_file, "weights")
         yield Finding("D150", f"`{weights_file}` {reason}", setting_path, help=advice)
     # An ensemble relies on different random initializations for its diversity.
     for axis, _ in iter_strategies(scheme, Ensemble):

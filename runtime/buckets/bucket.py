@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diamond.runtime.buckets import clients
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import SetupError, UnavailableError
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import is_plain_name
 
@@ -26,7 +26,7 @@ class StoreError(SetupError):
     """A request has failed."""
 
 
-class AwayError(StoreError):
+class AwayError(StoreError, UnavailableError):
     """The store has not answered, or is overloaded. A write may have happened."""
 
 

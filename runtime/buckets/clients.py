@@ -73,9 +73,15 @@ def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
         read_credentials()  # A role or a login may fail only now.
     region = os.environ.get("AWS_REGION") or session.get_config_variable("region")
     # Given keys, this client looks for none. It only resolves the endpoint.
-    place = session.create_client(
-        "s3", region or "us-east-1", aws_access_key_id="", aws_secret_access_key=""
-    ).meta
+    try:
+        place = session.create_client(
+            "s3", region or "us-east-1", aws_access_key_id="", aws_secret_access_key=""
+        ).meta
+    except ValueError:
+        raise SetupError(
+            "the endpoint or the region is malformed: AWS_ENDPOINT_URL starts with "
+            "https:// or http://, and AWS_REGION is a name such as us-east-1"
+        ) from None
     if bundle := session.get_config_variable("ca_bundle"):
         options["root_certificate"] = Path(bundle).read_bytes()
     options["allow_http"] = place.endpoint_url.startswith("http:")

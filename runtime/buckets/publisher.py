@@ -32,9 +32,8 @@ from diamond.runtime.system.background import map_in_background, run_in_backgrou
 ROUND_SECONDS = 1.0
 # A log is sent whole, so between checkpoints a long one is sent less often.
 LOG_SECONDS, LOG_BYTES_PER_SECOND = 10.0, 2**17
-PATIENCE_SECONDS = (
-    600.0  # How long a run that has ended waits for a store that is away.
-)
+# How long a run that has ended waits for a store that is away.
+PATIENCE_SECONDS = 600.0
 LOST_FILE = ".lease-lost"  # Tells all who save to this copy to stop, and why.
 CHECKPOINT = r"(?:student-\d+/)?checkpoints/(?:step-\d+|frozen-\w+)"
 # What Diamond writes there. Other files in a checkpoint's folder are the user's.
@@ -95,6 +94,13 @@ class Publisher:
         """Sends everything and ends all ranks' threads, or raises `RunError`."""
         self._is_closing = True
         self._wake.set()
+        while self._failing_since is None and not self._thread.done():
+            time.sleep(0.01)
+        if not self._thread.done():
+            self._note(
+                f"waiting for the store for up to {PATIENCE_SECONDS / 60:.0f} minutes; "
+                f"to exit now would lose what {self._bucket.url} lacks"
+            )
         self._thread.result()
 
     def cancel(self) -> None:

@@ -34,6 +34,7 @@ Exit codes:
   1    the scheme has errors
   2    the command line or the environment is invalid
   3    the run failed
+  69   a bucket's store does not answer; repeat the command later
   70   a bug in diamondc
   75   one of several processes was lost; repeat the command to continue
   130  stopped by Ctrl-C (SIGINT); training progress is saved

@@ -75,7 +75,10 @@ def find_files(root: Path, pattern: str, *, skips_hidden: bool = False) -> list[
         wanted = [part for part in Path(pattern).parts if is_hidden(part)]
         paths = [p for p in paths if not _has_hidden_part(p.relative_to(root), wanted)]
     if not paths:
-        raise DataError(f"no file matches `{pattern}` in {root.absolute()}")
+        raise DataError(
+            f"no file matches `{pattern}` in {root.absolute()}: mend the path, or give "
+            "`run` another folder as `--data-root`"
+        )
     real_root = root.resolve()  # once, since there may be thousands of files
     for path in paths:
         _check_file(real_root, path)

@@ -25,6 +25,7 @@ from diamond.runtime.failures import (
     PeerLostError,
     RunError,
     SetupError,
+    UnavailableError,
 )
 from diamond.runtime.processes.stop_consensus import (
     KeyValueStore,
@@ -189,6 +190,7 @@ class EveryRank:
 _FAILURE_KINDS: tuple[tuple[type[Failure], str], ...] = (
     (DataError, "could not read its data"),
     (InvalidSchemeError, "found that the scheme does not fit its data or model"),
+    (UnavailableError, "could not reach a service"),
     (SetupError, "could not be set up"),
     (PeerLostError, "lost another process"),
     (RunError, "failed"),

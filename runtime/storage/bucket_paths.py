@@ -39,8 +39,9 @@ def parse_url(name: str | os.PathLike[str]) -> Path | None:
     if not (_BUCKET.fullmatch(bucket) and all(map(is_plain_name, prefix))):
         # The text is not repeated, since it may hold a key.
         raise UrlError(
-            f"write a bucket's URL as `{match[1]}://BUCKET/FOLDER`, without `..`, a "
-            "port or a key: credentials and the endpoint come from the environment"
+            f"write a bucket's URL as `{match[1]}://BUCKET/FOLDER`, without `..`, "
+            "`//`, a port or a key: credentials and the endpoint come from the "
+            "environment"
         )
     return Path(match[1], bucket, *prefix)
 

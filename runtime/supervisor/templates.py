@@ -31,8 +31,9 @@ _K8S_VOLUME = (
 _K8S_BUCKET = (
     """# Replace IMAGE with one that has diamondc[buckets], and the scheme in /runs.
 # The pods reach the bucket through their service account, or with the variables in the
-# secret `{name}`, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
-# Checkpoints and data pass through each pod's own disk, under ~/.cache.""",
+# secret `{name}`, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and,
+# for another store than Amazon's, AWS_ENDPOINT_URL. Checkpoints and data pass through
+# each pod's own disk, under ~/.cache, so request enough `ephemeral-storage`.""",
     """          envFrom:
             - secretRef:
                 name: {name}
@@ -154,9 +155,9 @@ spec:
       # An error in the scheme, the set-up or the training would recur.
       - action: FailJob
         onExitCodes: {{operator: In, values: [1, 2, 3]}}
-      # Another pod was lost, or asked all to save and stop.
+      # The store is away, or another pod was lost or asked all to save and stop.
       - action: Ignore
-        onExitCodes: {{operator: In, values: [75, 143]}}
+        onExitCodes: {{operator: In, values: [69, 75, 143]}}
   template:
     spec:
       subdomain: {name}

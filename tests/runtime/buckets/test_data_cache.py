@@ -8,7 +8,8 @@ from diamond.dsl.load import load_text
 from diamond.runtime.buckets import data_cache
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.failures import SetupError
+from diamond.runtime.data.paths import find_files
+from diamond.runtime.failures import DataError, SetupError
 
 
 def fetch(memory, pattern, url="s3://lab/a"):
@@ -99,3 +100,14 @@ def test_a_scheme_is_planned_with_its_data_in_the_bucket(memory, tmp_path, comma
     file.write_text(f'{model}\ndata text {{ files = "x.txt" }}')
     assert run_guarded(diamondc, [command, str(file)]) == 3
     assert run_guarded(diamondc, [command, str(file), "--data-root=s3://lab/a"]) == 0
+
+
+def test_a_scheme_that_misses_its_bucket_is_told_of_the_root(tmp_path):
+    path = tmp_path / "a.diamond"
+    text = 'scheme a\nmodel transformer { }\ndata text { files = "%s" }\n'
+    path.write_text(text % "s3://lab/data/a.txt")
+    with pytest.raises(diamond.SchemeError, match="D141") as caught:
+        diamond.load(path)
+    assert "--data-root" in caught.value.diagnostics[0].help
+    with pytest.raises(DataError, match="--data-root"):
+        find_files(tmp_path, "a.txt")

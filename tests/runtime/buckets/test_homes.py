@@ -16,6 +16,7 @@ from diamond.runtime.buckets.homes import find_home, open_to_read, to_run_path
 from diamond.runtime.buckets.lease import Lease, LeaseLostError, hold_lease
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
 from diamond.runtime.failures import RunError, SetupError
+from diamond.runtime.processes.peers import _classify_failure, _make_failure
 from diamond.runtime.storage import files
 from diamond.runtime.training.run_directory import open_run
 
@@ -86,8 +87,41 @@ def test_saves_go_on_while_the_store_is_away(memory):
         assert "does not answer" in notes.get(timeout=60)
         assert not list_steps(memory)
         memory.before = lambda name: None
-    assert "up to date again" in notes.get_nowait()
+        assert "up to date again" in notes.get(timeout=60)
     assert restore(open_reader()) == 3
+
+
+def test_the_end_of_a_run_says_that_it_waits_for_the_store(memory, monkeypatch):
+    monkeypatch.setattr(publisher, "PATIENCE_SECONDS", 3)
+    notes = []
+
+    def note(text):
+        notes.append(text)
+        if "waiting for the store" in text:
+            memory.before = lambda name: None
+
+    with training(note) as save:
+        memory.before = fail
+        save(1)
+    assert "up to date again" in notes[-1]
+    assert restore(open_reader()) == 1
+
+
+def test_a_store_that_is_away_is_worth_a_restart_on_every_rank(memory):
+    memory.before = fail
+    with pytest.raises(SetupError, match="does not answer") as caught, training():
+        pass
+    elsewhere = _make_failure(0, *_classify_failure(caught.value))
+    assert caught.value.exit_code == elsewhere.exit_code == 69
+
+
+def test_an_endpoint_without_a_protocol_is_named(monkeypatch):
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_SKIP_SIGNATURE", "true")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "127.0.0.1:1")
+    with pytest.raises(SetupError, match=r"AWS_ENDPOINT_URL.*https://") as caught:
+        clients.connect("s3", "lab", 1)
+    assert "127.0.0.1" not in str(caught.value)
 
 
 def test_a_run_that_cannot_be_sent_is_kept(memory, monkeypatch):

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from diamond.runtime.cli.run import run
-from diamond.runtime.failures import PeerLostError
+from diamond.runtime.failures import PeerLostError, UnavailableError
 from diamond.runtime.supervisor.blame import FAILED_CODES, REJECTED_CODES
 from diamond.runtime.supervisor.templates import (
     TEMPLATES,
@@ -72,7 +72,8 @@ def test_kubernetes_restarts_as_launch_does():
     ]
     assert eviction["onPodConditions"] == [{"type": "DisruptionTarget"}]
     assert error["onExitCodes"]["values"] == [*REJECTED_CODES, *FAILED_CODES]
-    assert peer["onExitCodes"]["values"] == [PeerLostError.exit_code, 128 + SIGTERM]
+    passing = UnavailableError.exit_code, PeerLostError.exit_code
+    assert peer["onExitCodes"]["values"] == [*passing, 128 + SIGTERM]
     assert job["spec"]["backoffLimitPerIndex"] == 3
 
 
