@@ -1,8 +1,8 @@
 """The code of the pages for people who come from elsewhere runs as it stands there."""
 
-import functools
 import json
 import os
+import pickle
 import re
 import shlex
 import subprocess
@@ -32,21 +32,29 @@ def run_page(name, tmp_path, monkeypatch) -> dict:
 def test_from_jax(tmp_path, monkeypatch) -> None:
     names = run_page("from_jax", tmp_path, monkeypatch)
     batch = names["batch_at"](100)
-    line = names["nnx"].merge(names["graph"], names["params"])
+    line = names["nnx"].merge(names["graph"], names["carry"][0])
     assert names["loss"](line, batch) < 0.3
     assert names["result"].metrics["loss"] < 0.3
     program = names["program"]
     assert "s8" in str(program.certify())
     # The loop with an exchange of Diamond does what the program does.
     expected = program.params(names["state"])
-    exchanged = nnx.to_pure_dict(names["exchanged"])
+    exchanged = nnx.to_pure_dict(names["carry"][0])
     assert exchanged.keys() == expected.keys()
     for name, array in exchanged.items():
         np.testing.assert_allclose(array, expected[name], rtol=1e-4)
-    # Stepped from Python it does the same, and every way of saving resumes bitwise.
-    close = functools.partial(np.testing.assert_allclose, rtol=1e-4)
-    jax.tree.map(close, names["carry"][0], names["exchanged"])
-    jax.tree.map(np.testing.assert_array_equal, names["resumed"], names["carry"])
+    # What the loop saves halfway resumes bitwise.
+    resumed = pickle.loads(names["saved"])
+    for number in range(50, 100):
+        resumed = names["train"](*resumed, names["batch_at"](number))
+        jax.block_until_ready(resumed)
+    jax.tree.map(np.testing.assert_array_equal, resumed, names["carry"])
+
+
+@pytest.mark.slow
+def test_own_blocks(tmp_path, monkeypatch, capsys) -> None:
+    run_page("own_blocks", tmp_path, monkeypatch)
+    assert "deep" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -6,16 +6,13 @@ from pathlib import Path
 import jax
 import pytest
 
-import diamond
-
 PAGE = Path("docs/guides/python.md").read_text(encoding="utf-8")
 CODE = re.findall(r"^```python\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)
 
 
 @pytest.mark.slow
 def test_the_page_runs_from_top_to_bottom(tmp_path, capsys, own_words) -> None:
-    *parts, sketch = CODE
-    text = "\n".join(parts).replace('"runs/', f'"{tmp_path}/')
+    text = "\n".join(CODE).replace('"runs/', f'"{tmp_path}/')
     names: dict[str, object] = {}
     jax.devices()  # before the page sets flags for its own process
     exec(compile(text, "docs/guides/python.md", "exec"), names)
@@ -23,6 +20,4 @@ def test_the_page_runs_from_top_to_bottom(tmp_path, capsys, own_words) -> None:
     assert "accuracy" in printed
     assert "certified: 2 compiled programs" in printed
     assert set(names["weights"]) == {"stages", "hidden", "head"}
-    assert names["diloco"].replicas[0].consistency.outer == diamond.Nesterov()
     assert jax.tree.leaves(names["state"])
-    compile(sketch, "docs/guides/python.md", "exec")
