@@ -6,6 +6,7 @@
 #   make next-share               advance that number, once for each merge
 #   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
 #   make quick                    in 90 seconds, what is about the files you changed
+#   make docs                     build the manual as a site, in build/docs/site
 #   make test PYTHON=python3.12   the same on another interpreter
 
 PYTHON ?= python3
@@ -24,7 +25,7 @@ WITH_TORCH = PYTHONPATH="$(CURDIR)/$<"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 
 .PHONY: demo compilers quick test test-share next-share test-all
-.PHONY: check bench frontier format clean
+.PHONY: check docs bench frontier format clean
 
 demo: $(STAMP)
 	$(BIN)/diamondc run examples/digits.diamond --out $(RUN)
@@ -78,6 +79,19 @@ check: $(STAMP)
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
+
+docs: $(VENV)/docs-tools
+	PYTHONPATH="$(CURDIR)/$<" $(BIN)/python -m docs.generate.site build/docs
+	PYTHONPATH="$(CURDIR)/$<" $(BIN)/python -m zensical build --clean --strict \
+	  -f build/docs/mkdocs.yml
+	@echo "to read it with search: $(PYTHON) -m http.server -b 127.0.0.1 -d build/docs/site"
+
+# The site's generator stays off the environment's path, and only `make docs` installs it.
+$(VENV)/docs-tools: .ci/docs.lock $(STAMP)
+	@echo "installing the generator of the site into $@"
+	@rm -rf $@ $@.partial
+	@$(PIP) install --quiet --no-compile --no-deps -r .ci/docs.lock --target $@.partial
+	@mv $@.partial $@
 
 bench: $(STAMP)
 	$(BIN)/python -m benchmarks

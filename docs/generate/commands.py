@@ -75,7 +75,7 @@ def _describe(context: click.Context) -> Iterator[str]:
 def _describe_option(option: click.Option) -> Cells:
     """Reads the option's own fields, since click's layout changes between versions."""
     name = ", ".join(f"`{flag}`" for flag in (*option.opts, *option.secondary_opts))
-    meaning = escape(" ".join((option.help or "").split()))
+    meaning = _format_prose(option.help or "")
     if choices := getattr(option.type, "choices", ()):
         meaning += f" Takes {', '.join(f'`{choice}`' for choice in choices)}."
     elif not option.is_flag:
@@ -84,11 +84,19 @@ def _describe_option(option: click.Option) -> Cells:
     return name, meaning, "needed" if option.required else default
 
 
+def _format_prose(text: str) -> str:
+    """Returns a paragraph on one line, with the names of options as code."""
+    pattern = r"(`[^`]*`)|--[a-z][a-z-]*"
+    return escape(
+        re.sub(pattern, lambda m: m[1] or f"`{m[0]}`", " ".join(text.split()))
+    )
+
+
 def _format_text(text: str, level: str = "") -> Iterator[str]:
     """Yields the paragraphs of a help text, and as code those that click keeps."""
     for paragraph in filter(None, inspect.cleandoc(text).split("\n\n")):
         if not paragraph.startswith("\b"):
-            yield escape(" ".join(paragraph.split()))
+            yield _format_prose(paragraph)
             continue
         lines = paragraph.splitlines()[1:]
         if lines[0].endswith(":"):

@@ -2,6 +2,7 @@
 
 import ast
 import functools
+import itertools
 import re
 from pathlib import Path
 
@@ -38,9 +39,11 @@ def texts() -> dict[Path, str]:
 @pytest.mark.parametrize("message", MESSAGES)
 def test_a_message_is_in_the_source(message: str, texts: dict[Path, str]) -> None:
     pattern = re.compile(".+".join(map(re.escape, message.split("…"))))
-    # Parsing is slow, so only files with all the words are parsed.
-    words = re.findall(r"\w+", message)
-    files = (file for file, text in texts.items() if all(w in text for w in words))
+    # Parsing is slow, so files with the most pairs of its words come first.
+    pairs = [" ".join(pair) for pair in itertools.pairwise(message.split())] or [
+        message
+    ]
+    files = sorted(texts, key=lambda file: -sum(one in texts[file] for one in pairs))
     assert any(pattern.search(text) for file in files for text in _list_strings(file))
 
 
