@@ -46,7 +46,8 @@ def format_api() -> str:
             if not name.startswith("_")
         },
     }
-    parts = [INTRODUCTION]
+    # Otherwise `ruff format` would change the code of the page.
+    parts = ["<!-- fmt:off -->", INTRODUCTION]
     for heading, objects in sections.items():
         parts.append(f"## {heading}")
         for name, value in objects.items():

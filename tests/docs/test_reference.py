@@ -1,5 +1,7 @@
 """The generated pages of the reference are those of the code."""
 
+import doctest
+import importlib
 import re
 from pathlib import Path
 
@@ -85,3 +87,9 @@ def test_the_table_of_a_runs_files_has_those_of_the_layout() -> None:
     names = re.findall(r"^(\S+) {2,}", run_layout.__doc__, re.MULTILINE)
     assert len(names) > 15
     assert [name for name in names if f"`{name}" not in table] == []
+
+
+@pytest.mark.parametrize("name", ["algorithms", "markdown", "settings", "site"])
+def test_the_examples_of_a_generator_hold(name: str) -> None:
+    failed, tried = doctest.testmod(importlib.import_module(f"docs.generate.{name}"))
+    assert tried and not failed
