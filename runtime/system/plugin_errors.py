@@ -60,7 +60,7 @@ def as_plugin_failure(error: BaseException) -> Failure | None:
     # The outermost exception has the fullest message, and the innermost the origin.
     while isinstance(cause, Exception) and not is_out_of_memory(cause):
         if isinstance(cause, OSError):
-            # No setting is to blame. What may pass gets a code that `launch` restarts.
+            # No setting is to blame. What may pass counts as a failure of the run.
             may_pass = is_of_data or isinstance(cause, ConnectionError | TimeoutError)
             kind = RunError if may_pass else SetupError
         if found := _find_plugin_line(cause, files):
