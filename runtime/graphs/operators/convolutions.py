@@ -1,4 +1,9 @@
-"""Convolutions. They move the channels last, and XLA cancels the moves in between."""
+"""Convolutions. They move the channels last, and XLA cancels the moves in between.
+
+On a CPU, some of XLA's kernels are slow. There, a weight's gradient is a product of
+patches, and so is a convolution of few pixels. A depthwise one is a sum of shifted
+slices. Accelerators get XLA's own convolution.
+"""
 
 from collections import namedtuple
 from functools import partial
