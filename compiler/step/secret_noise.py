@@ -41,10 +41,13 @@ def expand_key(key: jax.Array, num_blocks: int) -> jax.Array:
         '0xade0b876'
     """
     words = jnp.concatenate([_CONSTANTS, key, jnp.zeros(4, jnp.uint32)])
-    start = jnp.broadcast_to(words[:, None], (16, num_blocks))
-    start = start.at[12].set(jnp.arange(num_blocks, dtype=jnp.uint32))
-    rows = jax.lax.fori_loop(0, 10, _run_double_round, tuple(jnp.split(start, 4)))
-    return jnp.concatenate(rows) + start
+    # Row by row, the start is never stored as a whole.
+    shape = 4, num_blocks
+    a, b, c, d = (jnp.broadcast_to(x[:, None], shape) for x in jnp.split(words, 4))
+    counters = (jnp.arange(4) == 0)[:, None] * jnp.arange(num_blocks, dtype=jnp.uint32)
+    start = a, b, c, d + counters
+    rows = jax.lax.fori_loop(0, 10, _run_double_round, start)
+    return jnp.concatenate([x + y for x, y in zip(rows, start, strict=True)])
 
 
 def sample_normal(key: jax.Array, size: int, dtype: jax.typing.DTypeLike) -> jax.Array:
