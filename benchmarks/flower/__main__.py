@@ -1,7 +1,7 @@
 """Times a study from its first command to the model, in Diamond and in Flower.
 
     python -m benchmarks.flower small --rounds 100 --flower VENV --out DIR
-    python -m benchmarks.flower large --rounds 10 --flower VENV --out DIR
+    python -m benchmarks.flower large --rounds 5 --flower VENV --out DIR
 
 Both start from the same weights and see the same batches. Every process runs in a
 network namespace without a way out, which needs root.

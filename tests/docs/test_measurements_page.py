@@ -33,3 +33,12 @@ def test_the_figures_of_the_planner_are_what_was_measured() -> None:
     assert f"10 % of the best in {sum(x <= 1.1 for x in thin)} of {len(thin)} " in page
     assert f"takes {min(thin):.2f} to {max(thin):.2f} times" in page
     assert f"a convnet in {sum(x <= 1 for x in fast)} of {len(fast)} " in page
+    tables = choices.format_tables(results)
+    assert all(f" {ratio:.2f} |" in tables for ratio in thin)
+
+
+def test_the_readme_repeats_figures_of_the_page() -> None:
+    figures = _read("README.md").partition("## Figures")[2].partition("##")[0]
+    numbers = set(re.findall(r"\d+\.\d+", figures))
+    assert len(numbers) > 5
+    assert numbers <= set(re.findall(r"\d+\.\d+", _read(PAGE)))

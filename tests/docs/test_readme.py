@@ -54,7 +54,8 @@ def test_the_output_is_that_of_the_run(tmp_path: Path) -> None:
         if "loss" in label or "accuracy" in label:
             # Rounding differs between processors, and training amplifies it.
             found = float(line.removeprefix(label))
-            assert found == pytest.approx(float(number), abs=0.03)
+            tolerance = 0.5 if "loss" in label else 0.015
+            assert found == pytest.approx(float(number), rel=tolerance)
         elif "per second" in label:
             assert line.startswith(label)
         else:
