@@ -145,7 +145,8 @@ def _serve(
         advice = f"invite new ones with `diamondc invite {options.run_dir} --site N`"
         if record.saved and study:
             advice = f"{min_sites} of them resume after a minute's wait for the others"
-        progress.note(f"listening on {options.listen} for {num_sites} sites; {advice}")
+        address = parse_address(options.listen)._replace(port=reception.hub.port)
+        progress.note(f"listening on {address} for {num_sites} sites; {advice}")
         if not record.gathered:
             run.write_info(scheme.name, num_members=num_sites)
         while protocol.SUMMARY not in record.gathered:

@@ -9,6 +9,9 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation import join
+from diamond.runtime.federation.network.authority import Authority
+from diamond.runtime.federation.network.invitation import read_invitation
+from diamond.runtime.federation.reception import Reception
 from diamond.runtime.federation.site_setup import SiteSetup
 from diamond.runtime.monitoring.status import read_status
 from tests.helpers.islands import fp64 as fp64
@@ -20,7 +23,7 @@ from tests.helpers.passes import (
     write_scheme,
     write_sites,
 )
-from tests.helpers.studies import Consortium, kill
+from tests.helpers.studies import Consortium, KilledError, kill
 
 pytestmark = pytest.mark.usefixtures("fp64")
 ROWS = make_rows()
@@ -88,6 +91,16 @@ def test_a_lost_site_is_waited_for_and_a_finished_run_stays(tmp_path, monkeypatc
     study.text = study.text.replace("checkpoint = 1", "checkpoint = 2")
     assert study.train_again().steps == result.steps
     assert_all_have(study, read_coefficients(tmp_path / "all" / "run"))
+
+
+def test_the_coordinator_names_the_port_that_it_was_given(tmp_path, monkeypatch):
+    study = make_study(tmp_path, monkeypatch, 2)
+    study.address = "127.0.0.1:0"
+    monkeypatch.setattr(Reception, "receive", lambda *_: kill())
+    with pytest.raises(KilledError):
+        study.serve()
+    address = read_invitation(Authority.open(study.run_dir).invite(0)).address
+    assert study.coordinator.count(f"listening on {address} for 2 sites")
 
 
 def test_no_site_may_be_left_out(tmp_path, monkeypatch):
