@@ -184,9 +184,14 @@ def check_writable(source: Source, overrides: Sequence[str]) -> None:
 
 
 def fill_holes(
-    source: Source, values: Mapping[str, str], overrides: Sequence[str] = ()
+    source: Source,
+    values: Mapping[str, str],
+    overrides: Sequence[str] = (),
+    steps: int | None = None,
 ) -> str:
-    """Returns the file's text with values in its holes. Overrides are not written.
+    """Returns the file's text with values in its holes, and with `steps` if given.
+
+    Overrides are not written.
 
     Comments, layout and line ends stay. A file in the layout of `diamondc fmt` is
     formatted again, since a value may need more lines or another alignment.
@@ -211,6 +216,8 @@ def fill_holes(
     for hole, value in reversed(pairs):
         if _means_replicas(hole, value):
             text = _write_replicas(text, hole, newline)
+    if steps is not None:
+        text = _write_steps(text, steps, newline)
     if format_text(source).replace("\n", newline) != source.text:
         return text
     return format_text(Source(source.name, text)).replace("\n", newline)
@@ -232,6 +239,32 @@ def _means_replicas(hole: Hole, text: str) -> bool:
 @lru_cache(maxsize=1024)
 def _parse_at(text: str, span: Span) -> tree.Value:
     return replace_spans(parse_value(text), span)
+
+
+def _write_steps(text: str, steps: int, newline: str) -> str:
+    """Replaces the value of `train.steps`, or adds the setting."""
+    file, _ = parse(Source("", text))
+    assert file is not None
+    block = file.find_block("train")
+    if block is None:
+        gap = "" if text.endswith("\n") else newline
+        return f"{text}{gap}train {{ steps = {steps} }}{newline}"
+    settings = {node.name.text: node.value for node in block.select(tree.Setting)}
+    if "steps" not in settings:
+        end = (
+            block.statements[-1].span.stop if block.statements else block.span.stop - 1
+        )
+        return f"{text[:end]}{'; ' * bool(block.statements)}steps = {steps}{text[end:]}"
+    nodes: list[tree.Node] = [*file.items]
+    for node in nodes:
+        nodes += tree.list_children(node)
+    uses = [node.text for node in nodes if isinstance(node, tree.Name)]
+    constants = {let.name.text: let.value for let in file.constants}
+    value = settings["steps"]
+    # A constant that lost its only use would get a warning.
+    while isinstance(value, tree.Name) and uses.count(value.text) == 1:
+        value = constants[value.text]
+    return f"{text[: value.span.start]}{steps}{text[value.span.stop :]}"
 
 
 def _write_replicas(text: str, hole: Hole, newline: str) -> str:

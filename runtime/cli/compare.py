@@ -21,18 +21,22 @@ from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.process import hosts, process_options
 
 if TYPE_CHECKING:
+    from diamond.compiler.cost.machine import Engine
     from diamond.runtime.comparison.curves import Target
 
 
 def _parse_target(
     context: click.Context, parameter: click.Parameter, text: str | None
 ) -> "Target | None":
-    """Click callback that reads `loss=1.8`, or `bleu>=30` with its direction."""
+    """Click callback that reads `loss=1.8`, or `bleu>=30` with its direction.
+
+    A name alone gives an infinite value, which training replaces.
+    """
     if text is None:
         return None
-    match = re.fullmatch(r"\s*([A-Za-z_]\w*)\s*([<>]?)=(.+)", text, re.ASCII)
+    match = re.fullmatch(r"\s*([A-Za-z_]\w*)\s*(?:([<>]?)=(.+))?", text, re.ASCII)
     try:
-        value = float(match[3]) if match else math.nan
+        value = float(match[3] or 0) if match else math.nan
     except ValueError:
         value = math.nan
     if match is None or not math.isfinite(value):
@@ -46,6 +50,8 @@ def _parse_target(
     from diamond.runtime.comparison.curves import Target
 
     rises = sign == ">" if sign else not is_lower_better(Best(metric=metric))
+    if not match[3]:
+        value = math.inf if rises else -math.inf
     return Target(value, metric, rises)
 
 
@@ -55,6 +61,7 @@ def _parse_target(
         "diamondc compare my.diamond --try replicas.host.compression=int8,powersgd",
         'diamondc compare my.diamond --link "50 Mbit/s, 20 ms" \\',
         '    --try "replicas.host.consistency=local(every=10),local(every=100)"',
+        "diamondc compare my.diamond --plain --to loss",
         "diamondc compare my.diamond other.diamond --to loss=1.8 --seeds 3",
         "diamondc compare my.diamond other.diamond --to accuracy=0.95 \\",
         "    --tune train.optimizer.lr=0.001,0.003,0.01",
@@ -73,6 +80,16 @@ def _parse_target(
     "combinations are compared.",
 )
 @click.option(
+    "--plain",
+    is_flag=True,
+    help="Compare with the first scheme made synchronous and uncompressed.",
+)
+@click.option(
+    "--engine",
+    type=click.Choice(["mesh", "actors"]),
+    help="Estimate times for this engine; by default for the faster one, like `plan`.",
+)
+@click.option(
     "--link",
     "link_text",
     metavar="LINK",
@@ -83,16 +100,17 @@ def _parse_target(
     "plot_path",
     type=options.LocalPath(dir_okay=False),
     metavar="FILE",
-    help="Also plot the costs, or the times to the target, as a bar chart: "
+    help="Also plot the costs, or the curves and speed-ups of --to: "
     ".png, .pdf or .svg.",
 )
 @click.option(
     "--to",
     "target",
-    metavar="METRIC=VALUE",
+    metavar="METRIC[=VALUE]",
     callback=_parse_target,
     help="Train each scheme until this held-out quality, such as loss=1.8 or "
-    "accuracy=0.95. The name decides the direction, unless you write <= or >=.",
+    "accuracy=0.95. The name decides the direction, unless you write <= or >=. "
+    "Without a value, it is what the first scheme has after half of its steps.",
 )
 @click.option(
     "--seeds",
@@ -128,6 +146,8 @@ def _parse_target(
 def compare(
     files: tuple[str, ...],
     sweeps: list[list[str]],
+    plain: bool,
+    engine: "Engine | None",
     link_text: str | None,
     plot_path: Path | None,
     target: "Target | None",
@@ -161,13 +181,13 @@ def compare(
     link = None if link_text is None else parse_link(link_text)
     if plot_path:
         plot_path = prepare_chart(plot_path, "compare")
-    variants = list_variants(files, sweeps)
+    variants = list_variants(files, sweeps, plain)
     if target is None:
         return compare_costs(
             variants,
             overrides,
             link,
-            link_text=link_text,
+            engine=engine,
             plot_path=plot_path,
             output_format=output_format,
         )
@@ -179,6 +199,7 @@ def compare(
         variants,
         overrides,
         link,
+        engine=engine,
         target=target,
         num_seeds=num_seeds,
         grid=grid,

@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_table
+from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, shorten
 from diamond.dsl.support import check_support
-from diamond.dsl.vocabulary import Link
+from diamond.dsl.vocabulary import Link, Scheme
 from diamond.runtime.cli.compare_variants import (
     Variant,
+    describe_exchange,
+    describe_links,
     find_compared_axis,
     label_axis,
     label_variants,
@@ -29,10 +31,11 @@ from diamond.runtime.cli.output import (
     print_json,
     print_note,
 )
+from diamond.runtime.console.tables import fit_table, wrap_lines
 from diamond.runtime.failures import InvalidSchemeError
 
 if TYPE_CHECKING:
-    from diamond.compiler.cost.machine import Machine
+    from diamond.compiler.cost.machine import Engine, Machine
     from diamond.compiler.plan import Plan
 
 CostUnit = Literal["s", "B"]
@@ -46,6 +49,7 @@ class CostRow(NamedTuple):
     Attributes:
         file: Path of the scheme.
         tried: Overrides from `--try`, e.g. `train.remat=block`.
+        is_plain: Whether it is the scheme that `--plain` adds.
         axis: Mesh axis being compared (`find_compared_axis`), or None without a mesh.
         sent_bytes: Bytes sent over `axis`, or None if XLA's partitioner decides.
         dense_bytes: Baseline: bytes of an uncompressed all-reduce at every step.
@@ -55,10 +59,12 @@ class CostRow(NamedTuple):
         memory_bytes: Device memory, including estimated activations.
         wire_bytes_per_step: Bytes sent over each axis, by name.
         step_seconds: Estimated time of a whole step, or None without a `device`.
+        engine: What the times are for.
     """
 
     file: str
     tried: tuple[str, ...]
+    is_plain: bool
     axis: str | None
     sent_bytes: float | None
     dense_bytes: float
@@ -67,6 +73,12 @@ class CostRow(NamedTuple):
     memory_bytes: int
     wire_bytes_per_step: dict[str, float]
     step_seconds: float | None
+    engine: "Engine"
+
+    @property
+    def variant(self) -> Variant:
+        """What was estimated."""
+        return Variant(self.file, self.tried, self.is_plain)
 
     def get_cost(self, unit: CostUnit) -> float | None:
         """Returns the cost per step in seconds ("s") or bytes ("B"), if known."""
@@ -78,17 +90,18 @@ def compare_costs(
     overrides: tuple[str, ...],
     link: Link | None,
     *,
-    link_text: str | None,
+    engine: "Engine | None",
     plot_path: Path | None,
     output_format: str,
 ) -> int:
     """Prints the ranking of the valid variants, and returns the exit code."""
     rows, silent_rows = [], []
-    exit_code = 0
+    schemes, exit_code = {}, 0
     for variant in variants:
         try:
-            plan, axis, machine = _plan_variant(variant, overrides, link)
-            rows.append(_read_costs(variant, plan, axis, machine))
+            scheme, plan, machine = _plan_variant(variant, overrides, link)
+            rows.append(_read_costs(variant, scheme, plan, machine, engine))
+            schemes[variant] = scheme
             if _never_exchanges(plan, rows[-1]):
                 silent_rows.append(rows[-1])
         except SchemeError as error:
@@ -105,7 +118,7 @@ def compare_costs(
     rows.sort(key=silent_rows.__contains__)
     for row in silent_rows:
         print_note(
-            f"{' '.join((row.file, *row.tried))} is listed last: its replicas over "
+            f"{row.variant} is listed last: its replicas over "
             f"`{row.axis}` never exchange within the run; raise train.steps"
         )
     if any(row.latency == 0 for row in rows):
@@ -115,14 +128,14 @@ def compare_costs(
     else:
         click.echo("\n".join(_format_rows(rows)))
     if plot_path:
-        _plot_costs(rows, unit, plot_path, link_text)
+        _plot_costs(rows, [schemes[row.variant] for row in rows], unit, plot_path)
     return exit_code
 
 
 def _plan_variant(
     variant: Variant, overrides: tuple[str, ...], link: Link | None
-) -> "tuple[Plan, str | None, Machine | None]":
-    """Returns the plan, the compared axis and, given a `device`, its speeds."""
+) -> "tuple[Scheme, Plan, Machine | None]":
+    """Returns the scheme, its plan and, given a `device`, its speeds."""
     # Load before the slow JAX import so that errors in the file appear immediately.
     scheme, source_map = variant.load(overrides, link)
     check_support(scheme, "compare", InvalidSchemeError)
@@ -138,17 +151,31 @@ def _plan_variant(
         if (machine := find_machine(session.scheme, print_note)) is not None:
             shapes, is_on_cpu = session.step_shapes, machine.platform == "cpu"
             plan = add_work(plan, session.task, shapes, is_on_cpu=is_on_cpu)
-    return plan, find_compared_axis(scheme), machine
+    return session.scheme, plan, machine
 
 
 def _read_costs(
-    variant: Variant, plan: "Plan", axis: str | None, machine: "Machine | None"
+    variant: Variant,
+    scheme: Scheme,
+    plan: "Plan",
+    machine: "Machine | None",
+    engine: "Engine | None",
 ) -> CostRow:
     from diamond.compiler.cost.step_time import estimate_step_time
     from diamond.compiler.program.explain import count_dense_bytes
+    from diamond.runtime.comparison.measures import choose_engine
 
+    if machine is None and engine == "actors":
+        raise InvalidSchemeError(
+            "`--engine actors` needs a `device`: add --set hardware.device=measured"
+        )
+    engine = choose_engine(scheme, plan, machine, engine) if machine else "mesh"
+    step = estimate_step_time(plan, machine, engine) if machine else None
+    axis = find_compared_axis(scheme)
     bytes_by_axis = plan.wire_bytes()
     seconds_by_axis = plan.wire_seconds(machine.transport if machine else "gloo")
+    if step is not None and engine == "actors":
+        seconds_by_axis = step.wire
     seconds = sum(seconds_by_axis.values()) if axis in seconds_by_axis else None
     # A scheme that sends nothing takes no time, even without a declared link.
     if not plan.partitioned_axes and not any(bytes_by_axis.values()):
@@ -163,7 +190,8 @@ def _read_costs(
         latency=plan.axis(axis).latency if axis else None,
         memory_bytes=sum(item.bytes for item in plan.memory),
         wire_bytes_per_step=bytes_by_axis,
-        step_seconds=estimate_step_time(plan, machine).seconds if machine else None,
+        step_seconds=step.seconds if step else None,
+        engine=engine,
     )
 
 
@@ -176,20 +204,24 @@ def _never_exchanges(plan: "Plan", row: CostRow) -> bool:
 
 
 def _plot_costs(
-    rows: Sequence[CostRow], unit: CostUnit, path: Path, link: str | None
+    rows: Sequence[CostRow], schemes: Sequence[Scheme], unit: CostUnit, path: Path
 ) -> None:
     """Saves a bar chart of the rows whose cost in `unit` is known."""
     from diamond.runtime.monitoring.plot import plot_bars
 
     costs = [row.get_cost(unit) for row in rows]
     axis = _label_axis(rows)
-    links = f"link of {axis}: {link}" if link else "links: `hardware` of each scheme"
+    texts = {"\n".join(describe_links(scheme)) for scheme in schemes} - {""}
+    links = texts.pop() if len(texts) == 1 else "links: `hardware` of each scheme"
     labels = {
         "s": f"time on the wire, mean per step\n{links}",
         "B": f"sent over {axis}, mean per step",
     }
-    pairs = zip(_label_rows(rows), costs, strict=True)
-    bars = {name: cost for name, cost in pairs if cost is not None}
+    bars = {
+        f"{name}\n{shorten(describe_exchange(scheme), 64)}": cost
+        for name, scheme, cost in zip(_label_rows(rows), schemes, costs, strict=True)
+        if cost is not None
+    }
     plot_bars(bars, labels[unit], unit, path)
 
 
@@ -198,7 +230,7 @@ def _label_axis(rows: Sequence[CostRow]) -> str:
 
 
 def _label_rows(rows: Sequence[CostRow]) -> list[str]:
-    return label_variants([Variant(row.file, row.tried) for row in rows])
+    return label_variants([row.variant for row in rows])
 
 
 def _format_rows(rows: Sequence[CostRow]) -> list[str]:
@@ -223,4 +255,9 @@ def _format_rows(rows: Sequence[CostRow]) -> list[str]:
         cells = ["" if x is None else format_seconds(x) for x in times]
         for line, cell in zip(table, ["a step, estimated", *cells], strict=True):
             line.insert(-1, cell)
-    return [*format_table(table), "", "bytes and time are averages per step"]
+    notes = ["bytes and time are averages per step"]
+    labels = zip(_label_rows(rows), rows, strict=True)
+    if names := [name for name, row in labels if row.engine == "actors"]:
+        subject = "" if len(names) == len(rows) else f" of {', '.join(names)}"
+        notes.append(f"times{subject} are for --engine actors")
+    return [*fit_table(table), "", *wrap_lines(notes)]

@@ -12,18 +12,23 @@ from diamond.dsl.diagnostics.wording import (
     format_count,
     format_money,
     format_seconds,
-    format_si,
     format_table,
 )
 from diamond.dsl.emit import emit_scheme
 from diamond.runtime.checkpoints.identity import read_versions
 from diamond.runtime.cli.compare_training import Comparison, Row
-from diamond.runtime.cli.compare_variants import find_compared_axis, label_axis
+from diamond.runtime.cli.compare_variants import (
+    describe_exchange,
+    describe_links,
+    find_compared_axis,
+    label_axis,
+)
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.intervals import CONFIDENCE, Interval
 from diamond.runtime.comparison.journal import open_result
 from diamond.runtime.comparison.measures import TUNING_SEED
+from diamond.runtime.console.tables import fit_table, wrap_lines
 
 
 def print_report(
@@ -34,18 +39,15 @@ def print_report(
     if output_format == "json":
         print_json(_to_json(comparison))
     else:
-        tables = (format_table(result[name]) for name in ("totals", "ratios"))
-        paragraphs = [[result["title"]], *tables, result["notes"]]
+        tables = (fit_table(result[name]) for name in ("totals", "ratios"))
+        paragraphs = [[result["title"]], *tables, wrap_lines(result["notes"])]
         click.echo("\n\n".join(map("\n".join, paragraphs)))
     if comparison.journal:
         open_result(comparison.journal, print_note).put(("result",), result)
-    bars, label, limits = result["chart"]
-    if plot_path and bars:
-        from diamond.runtime.monitoring.plot import plot_bars
+    if plot_path:
+        from diamond.runtime.monitoring.speedups import plot_speedups
 
-        plot_bars(bars, label, "s", plot_path, limits)
-    elif plot_path:
-        print_note(f"{plot_path} is not written, since every scheme diverged")
+        plot_speedups(result["picture"], plot_path)
 
 
 def _to_json(comparison: Comparison) -> dict[str, Any]:
@@ -92,6 +94,8 @@ def _summarize(comparison: Comparison) -> dict[str, Any]:
     num_seeds = len(rows[0].measures.trials)
     title = f"to {_format_target(comparison.target)}, {format_count(num_seeds, 'seed')}"
     lines: list[str] = []
+    if comparison.is_halfway:
+        lines.append(f"the target is what {rows[0].label} has after half of its steps")
     for row in rows:
         lines += _describe_misses(row, comparison.target)
     if not any(trial.is_reached for row in rows for trial in row.measures.trials):
@@ -109,6 +113,7 @@ def _summarize(comparison: Comparison) -> dict[str, Any]:
         "ratios": _format_ratios(rows),
         "notes": [*lines, *_describe_estimates(rows)],
         "chart": _describe_chart(comparison),
+        "picture": _describe_picture(comparison, title),
         "scheme": "\n".join(schemes),
         "versions": read_versions(),
     }
@@ -195,20 +200,41 @@ def _describe_estimates(rows: list[Row]) -> Iterator[str]:
     labels: dict[str, list[str]] = {}
     for row in rows:
         scheme = row.candidate.scheme
-        links = [
-            f"{link.axis} = {format_si(link.bandwidth, 'bit/s')}, "
-            f"{format_seconds(link.latency)}"
-            for link in scheme.hardware
-        ]
-        text = "; ".join([f"device = {scheme.device}", *links])
+        engine = f"--engine {row.measures.engine}"
+        text = "; ".join([f"device = {scheme.device}", *describe_links(scheme), engine])
         labels.setdefault(text, []).append(row.label)
     for text, names in labels.items():
         subject = "" if len(labels) == 1 else f" of {', '.join(names)}"
         yield f"times{subject} are estimated for {text}"
 
 
+def _describe_picture(comparison: Comparison, title: str) -> dict[str, Any]:
+    """Returns what `plot_speedups` draws."""
+    rows = []
+    for row in comparison.rows:
+        measures, speedup = row.measures, row.measures.speedup
+        words: list[str | None] = [measures.outcome]
+        if measures.outcome == "reached" and measures.seconds:
+            speedup = Interval(1) if row is comparison.rows[0] else speedup
+            ratio = f"{_format_number(speedup.value)}x" if speedup else None
+            words = [ratio, format_seconds(measures.seconds.value)]
+        curves = [
+            [(step * measures.step_seconds, value) for step, value in trial.points]
+            for trial in measures.trials
+        ]
+        name = f"{row.label}\n{describe_exchange(row.candidate.scheme)}"
+        text = ", ".join(filter(None, [*words, measures.verdict]))
+        rows.append({"name": name, "text": text, "speedup": speedup, "curves": curves})
+    return {
+        "title": "\n".join([title, *_describe_estimates(comparison.rows)]),
+        "metric": comparison.target.metric,
+        "target": comparison.target.value,
+        "rows": rows,
+    }
+
+
 def _describe_chart(comparison: Comparison) -> tuple[Any, str, Any]:
-    """Returns arguments of `plot_bars`, without bars if every scheme diverged."""
+    """Returns the times with their limits, which every format of a result has."""
     bars, limits = {}, {}
     for row in comparison.rows:
         outcome, seconds = row.measures.outcome, row.measures.seconds

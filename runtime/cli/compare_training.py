@@ -2,12 +2,13 @@
 
 import functools
 import itertools
+import math
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diamond.compiler.cost.machine import Machine
+from diamond.compiler.cost.machine import Engine, Machine
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.support import check_support
@@ -24,7 +25,12 @@ from diamond.runtime.cli.process import join_hosts
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.identity import hash_plugins
 from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.comparison.measures import Entry, Measures, measure_entries
+from diamond.runtime.comparison.measures import (
+    Entry,
+    Measures,
+    find_target,
+    measure_entries,
+)
 from diamond.runtime.comparison.trials import Candidate, Trainer
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.devices import keep_precision, set_precision
@@ -56,12 +62,14 @@ class Comparison(NamedTuple):
         settings: What tuning tried for each scheme. Without tuning, one empty setting.
         journal: The file that keeps the trials, or None if none could be written.
         rows: In the order of the command line.
+        is_halfway: Whether the target is what the first scheme has halfway.
     """
 
     target: Target
     settings: list[tuple[str, ...]]
     journal: Path | None
     rows: list[Row]
+    is_halfway: bool
 
 
 def compare_training(
@@ -69,6 +77,7 @@ def compare_training(
     overrides: tuple[str, ...],
     link: Link | None,
     *,
+    engine: Engine | None,
     target: Target,
     num_seeds: int,
     grid: list[list[str]],
@@ -98,7 +107,7 @@ def compare_training(
         note = no_log if peers.rank else functools.cache(print_note)
         trainer = Trainer(target, journal, note, hash_plugins(plugin_files), peers)
         for variant, label, schemes in zip(variants, labels, loaded, strict=True):
-            entry = Entry({}, {})
+            entry = Entry({}, {}, engine)
             for setting, (scheme, source_map) in schemes.items():
                 if peers.num_processes > 1 and not allows_extra_evaluations(scheme):
                     raise InvalidSchemeError(
@@ -123,10 +132,16 @@ def compare_training(
         for setting, candidate in entry.candidates.items():
             speeds = functools.partial(_find_speeds, candidate, note)
             entry.machines[setting] = Machine(**peers.run_on_first(speeds))
+            try:
+                entry.find_engine(setting)
+            except InvalidSchemeError as error:
+                raise InvalidSchemeError(f"{candidate.label}: {error}") from error
     if peers.rank == 0:
         _warn_of_doubts([c for entry in entries for c in entry.candidates.values()])
     if path := journal.prepare():
         print_note(f"finished trials are kept in {path}: repeat the command to go on")
+    if is_halfway := math.isinf(target.value):
+        trainer.target = target = find_target(entries[0], trainer, num_seeds)
     results = measure_entries(entries, trainer, num_seeds)
     rows = [
         Row(variant, label, entry.candidates[row.tuned], row)
@@ -134,7 +149,7 @@ def compare_training(
             variants, labels, entries, results, strict=True
         )
     ]
-    return 0 if peers.rank else Comparison(target, settings, path, rows)
+    return 0 if peers.rank else Comparison(target, settings, path, rows, is_halfway)
 
 
 def _find_speeds(candidate: Candidate, note: LogFn) -> dict[str, Any]:

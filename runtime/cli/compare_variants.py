@@ -8,22 +8,29 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from diamond.dsl.vocabulary import Link, Scheme
+from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.dsl.diagnostics.wording import format_seconds, format_si
+from diamond.dsl.vocabulary import AllReduce, Link, Scheme
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.scheme import load_scheme
+from diamond.runtime.failures import InvalidSchemeError
 
 if TYPE_CHECKING:
     from diamond.dsl.load import SourceMap
 
 
 class Variant(NamedTuple):
-    """A scheme's file, with overrides from `--try` such as `train.remat=block`."""
+    """A scheme's file, with overrides from `--try` such as `train.remat=block`.
+
+    If `is_plain`, it stands for that scheme's synchronous, uncompressed counterpart.
+    """
 
     file: str
     tried: tuple[str, ...]
+    is_plain: bool = False
 
     def __str__(self) -> str:
-        return " ".join((self.file, *self.tried))
+        return " ".join((self.file, *self.tried)) + " --plain" * self.is_plain
 
     def load(
         self, overrides: Sequence[str], link: Link | None, tuned: Sequence[str] = ()
@@ -31,8 +38,17 @@ class Variant(NamedTuple):
         """Loads the scheme, with `link` as the network of its compared axis."""
         changes = (*self.tried, *tuned)
         scheme, source_map = load_scheme(
-            self.file, (*overrides, *changes), quiet=bool(changes)
+            self.file, (*overrides, *changes), quiet=bool(changes) or self.is_plain
         )
+        if self.is_plain:
+            from diamond.dsl.load import verify_scheme
+            from diamond.runtime.comparison.trials import make_synchronous
+
+            scheme = make_synchronous(scheme)
+            try:
+                verify_scheme(scheme)
+            except SchemeError as error:
+                raise InvalidSchemeError(f"{error}: omit --plain") from error
         axis = find_compared_axis(scheme)
         if link is not None and axis is not None:
             other_links = [x for x in scheme.hardware if x.axis != axis]
@@ -40,10 +56,13 @@ class Variant(NamedTuple):
         return scheme, source_map
 
 
-def list_variants(files: Sequence[str], sweeps: list[list[str]]) -> list[Variant]:
-    """Returns each file as written, followed by all combinations of `--try`."""
+def list_variants(
+    files: Sequence[str], sweeps: list[list[str]], has_plain: bool
+) -> list[Variant]:
+    """Returns the plain scheme, and each file as written and with all of `--try`."""
     combinations = [(), *itertools.product(*sweeps)] if sweeps else [()]
-    return [Variant(*pair) for pair in itertools.product(files, combinations)]
+    variants = [Variant(*pair) for pair in itertools.product(files, combinations)]
+    return [Variant(files[0], (), is_plain=True), *variants] if has_plain else variants
 
 
 def parse_sweeps(
@@ -108,12 +127,35 @@ def label_axis(axes: Iterable[str | None]) -> str:
 
 def label_variants(variants: Sequence[Variant]) -> list[str]:
     """Labels each variant by its file, its `--try` values, or both if both vary."""
-    if not any(each.tried for each in variants):
-        return [each.file for each in variants]
     texts = [" ".join(each.tried) or "as written" for each in variants]
-    if len({each.file for each in variants}) == 1:
-        return texts
-    return [f"{each.file} {text}" for each, text in zip(variants, texts, strict=True)]
+    if not any(each.tried for each in variants):
+        texts = [each.file for each in variants]
+    elif len({each.file for each in variants}) > 1:
+        texts = [f"{x.file} {text}" for x, text in zip(variants, texts, strict=True)]
+    return ["plain" if x.is_plain else y for x, y in zip(variants, texts, strict=True)]
+
+
+def describe_exchange(scheme: Scheme) -> str:
+    """Returns the rule and the codec of the compared axis, in the words of `plan`."""
+    from diamond.dsl.syntax.printer import format_term
+
+    axis = find_compared_axis(scheme)
+    block = next((each for each in scheme.replicas if each.axis == axis), None)
+    if block is None:
+        return "no replicas"
+    terms: list[object] = [block.consistency, block.compression]
+    terms += [block.centralization] if block.centralization != AllReduce() else []
+    words = ("uncompressed" if x == "none" else x for x in map(format_term, terms))
+    return f"{', '.join(words)} over {axis}"
+
+
+def describe_links(scheme: Scheme) -> list[str]:
+    """Returns each link as `hardware` would have it."""
+    return [
+        f"link {link.axis} = {format_si(link.bandwidth, 'bit/s')}, "
+        f"{format_seconds(link.latency)}"
+        for link in scheme.hardware
+    ]
 
 
 def note_zero_latency(axis: str) -> None:

@@ -55,7 +55,9 @@ if TYPE_CHECKING:
     type=click.Choice(["mesh", "actors"]),
     help="Plan only for this engine; by default, for the better one.",
 )
-@click.option("--write", is_flag=True, help="Put the choice into the file.")
+@click.option(
+    "--write", is_flag=True, help="Put the choice and its steps into the file."
+)
 @click.option(
     "--measure",
     is_flag=True,
@@ -132,8 +134,10 @@ def plan(
         print_note(f"{file} has no `auto`, so there was nothing to choose")
         return
     if write:
-        _write_choice(source, overrides, rows[0])
-    print_note("\n".join(_iter_next_steps(source, overrides, rows[0], write)))
+        overrides = _write_choice(source, overrides, rows[0])
+    else:
+        overrides = _add_choice(source, overrides, rows[0])
+    print_note("\n".join(_iter_next_steps(file, overrides, search, rows[0], write)))
 
 
 def _make_goal(objective: "Objective", budgets: Sequence[str]) -> "Goal":
@@ -151,18 +155,22 @@ def _make_goal(objective: "Objective", budgets: Sequence[str]) -> "Goal":
 def _plot(search: "Search", rows: "Sequence[Row]", path: Path) -> None:
     """Plots the rows over the outermost open axis, or else the outermost link."""
     from diamond.runtime.planning.chart import plot_bandwidths
+    from diamond.runtime.planning.report import OTHER_TARIFFS
 
-    linked = [axis for axis in rows[0].candidate.plan.axes if axis.bandwidth]
-    if not linked:
+    axis = search.find_link(rows[0].candidate)
+    if axis is None:
         raise SetupError("--plot varies a link's bandwidth, but `hardware` has no link")
-    names = {decision.axis for decision in search.decisions}
-    axis = next((axis for axis in linked if axis.name in names), linked[0])
-    candidates = {tuple(row.candidate.values.items()): row.candidate for row in rows}
-    plot_bandwidths(search, list(candidates.values()), axis, path)
+    # The other rows are the first on other hosts.
+    candidates = {x.label: x.candidate for x in rows if x.label not in OTHER_TARIFFS}
+    plot_bandwidths(search, candidates, axis, path)
 
 
-def _write_choice(source: Source, overrides: Sequence[str], row: "Row") -> None:
+def _write_choice(
+    source: Source, overrides: tuple[str, ...], row: "Row"
+) -> tuple[str, ...]:
+    """Writes the values and the steps, and returns the overrides that remain."""
     from diamond.dsl.holes import fill_holes
+    from diamond.dsl.load import load_source
     from diamond.dsl.syntax.source_file import read_source, restore_encoding
 
     if read_source(source.name).text != source.text:
@@ -170,35 +178,56 @@ def _write_choice(source: Source, overrides: Sequence[str], row: "Row") -> None:
             f"{source.name} has changed since planning began, and is left as it is: "
             "plan again"
         )
-    text = fill_holes(source, row.candidate.values, overrides)
+    is_set = any(x.partition("=")[0].strip() == "train.steps" for x in overrides)
+    steps = row.steps if is_set or row.steps != row.candidate.plan.steps else None
+    text = fill_holes(source, row.candidate.values, overrides, steps)
     rewrite_file(Path(source.name), restore_encoding(source.name, text))
+    written = load_source(Source(source.name, text), overrides).scheme
+    if steps is None or written.train.steps == steps:
+        return overrides
+    return (*overrides, f"train.steps={steps}")
+
+
+def _add_choice(
+    source: Source, overrides: tuple[str, ...], row: "Row"
+) -> tuple[str, ...]:
+    """Returns the overrides that make a row of the unchanged file."""
+    from diamond.dsl.holes import list_overrides
+
+    overrides = list_overrides(source, overrides, row.candidate.values)
+    is_longer = row.steps != row.candidate.plan.steps
+    return (*overrides, f"train.steps={row.steps}") if is_longer else overrides
 
 
 def _iter_next_steps(
-    source: Source, overrides: Sequence[str], row: "Row", is_written: bool
+    file: str, overrides: Sequence[str], search: "Search", row: "Row", is_written: bool
 ) -> Iterator[str]:
-    """Yields the command that trains the choice, and what to know about it."""
-    from diamond.dsl.holes import list_overrides
-    from diamond.runtime.planning.candidates import count_steps
+    """Yields the commands that check and train the choice, and what to know of it."""
+    from diamond.dsl.support import list_objections
+    from diamond.runtime.comparison.measures import choose_engine
+    from diamond.runtime.planning.priors import iter_lossy_exchanges
 
-    candidate = row.candidate
-    if not is_written:
-        overrides = list_overrides(source, overrides, candidate.values)
-    steps = count_steps(candidate.plan, candidate.penalty)
-    if steps != candidate.plan.steps:
-        overrides = [*overrides, f"train.steps={steps}"]
-    words = ["diamondc", "run", source.name]
-    if row.run.engine == "actors":
-        words = ["diamondc", "launch", source.name, "--engine", "actors"]
-        words += ["--hosts", str(candidate.scheme.mesh[0].size)]
-    words += [word for override in overrides for word in ("--set", override)]
+    scheme, plan, engine = row.candidate.scheme, row.candidate.plan, row.run.engine
+    shared = [word for override in overrides for word in ("--set", override)]
     files = click.get_current_context().meta[PLUGIN_FILES_KEY]
-    words += [word for file in files for word in ("--plugin", file)]
+    shared += [word for each in files for word in ("--plugin", each)]
     yield ""
     if is_written:
-        yield f"wrote the first into {source.name}. To train it to that loss:"
+        yield f"wrote the first into {file}, with {row.steps:,} steps to that loss"
     else:
-        yield "--write puts the first into the file. To train it to that loss as it is:"
-    yield f"  {shlex.join(words)}"
-    if candidate.scheme.accelerator is not None:
+        yield "--write puts the first into the file"
+    if any(iter_lossy_exchanges(scheme)) and not list_objections(scheme, "compare_to"):
+        words = ["diamondc", "compare", file, "--plain", "--to", "loss"]
+        usual = choose_engine(scheme, plan, search.pricer.machine)
+        if search.goal.engine or engine != usual:
+            words += ["--engine", engine]
+        yield "to check it against the plain scheme, by training both on this machine:"
+        yield f"  {shlex.join([*words, *shared])}"
+    words = ["diamondc", "run", file]
+    if engine == "actors":
+        words = ["diamondc", "launch", file, "--engine", "actors"]
+        words += ["--hosts", str(scheme.mesh[0].size)]
+    yield "to train it to that loss:"
+    yield f"  {shlex.join([*words, *shared])}"
+    if scheme.accelerator is not None:
         yield "`diamondc explain --certify` compiles it, and tells whether it fits"

@@ -4,17 +4,19 @@ Steps are trained. Bytes follow from the plan, and times and money from the cost
 docs/guides/measures.md has the definitions.
 """
 
+import decimal
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
-from diamond.compiler.cost.machine import Machine
-from diamond.compiler.cost.money import estimate_money
+from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.money import estimate_money, estimate_runs
 from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import verify_scheme
+from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.comparison.curves import Target
 from diamond.runtime.comparison.intervals import (
     Interval,
@@ -45,10 +47,19 @@ class Entry(NamedTuple):
     Attributes:
         candidates: One for each setting of what is tuned, by its overrides.
         machines: What computes the steps of each.
+        engine: What the times are for, or None for the faster one.
     """
 
     candidates: dict[tuple[str, ...], Candidate]
     machines: dict[tuple[str, ...], Machine]
+    engine: Engine | None = "mesh"
+
+    def find_engine(self, setting: tuple[str, ...]) -> Engine:
+        """Returns the engine of a candidate, or raises as `choose_engine` does."""
+        each = self.candidates[setting]
+        return choose_engine(
+            each.scheme, each.plan, self.machines[setting], self.engine
+        )
 
 
 class Measures(NamedTuple):
@@ -72,6 +83,7 @@ class Measures(NamedTuple):
         hardware_efficiency: Share of a step's time that is compute.
         speedup: Time of the first scheme over this one's, if both reach the target.
         verdict: Against the first scheme, or None if the trials allow none.
+        engine: What the times are for.
     """
 
     tuned: tuple[str, ...]
@@ -87,6 +99,50 @@ class Measures(NamedTuple):
     hardware_efficiency: float
     speedup: Interval | None = None
     verdict: Verdict | None = None
+    engine: Engine = "mesh"
+
+
+def choose_engine(
+    scheme: Scheme, plan: Plan, machine: Machine, engine: Engine | None = None
+) -> Engine:
+    """Returns `engine`, or without one the faster, which is what `plan` prices.
+
+    Raises:
+        InvalidSchemeError: If `engine` cannot run the scheme.
+    """
+    runs = estimate_runs(scheme, plan, machine, plan.steps)
+    runs = [run for run in runs if engine in (None, run.engine)]
+    if not runs:
+        raise InvalidSchemeError(f"`--engine {engine}` cannot run this scheme: omit it")
+    return min(runs, key=lambda run: run.seconds).engine
+
+
+def find_target(entry: Entry, trainer: Trainer, num_seeds: int) -> Target:
+    """Returns a value that all seeds of an entry have after half of their steps.
+
+    Curves still fall there, and a scheme that needs more steps has room for them.
+
+    Raises:
+        InvalidSchemeError: If a seed diverges before.
+    """
+    target = trainer.target
+    sign = -1 if target.rises else 1
+
+    def score(candidate: Candidate, offset: int = TUNING_SEED) -> float:
+        value = trainer.run_halfway(candidate, candidate.scheme.train.seed + offset)
+        return sign * value if math.isfinite(value) else math.inf
+
+    candidates = list(entry.candidates.values())
+    best = min(candidates, key=score) if len(candidates) > 1 else candidates[0]
+    worst = max(score(best, offset) for offset in range(num_seeds))
+    if math.isinf(worst):
+        raise InvalidSchemeError(
+            f"{best.label} diverges, so it gives no target: mend it, or name one, "
+            f"as in --to {target.metric}=NUMBER"
+        )
+    # Three digits, rounded to the easier side.
+    rounded = decimal.Context(3, decimal.ROUND_CEILING).create_decimal(str(worst))
+    return target._replace(value=sign * float(rounded))
 
 
 def measure_entries(
@@ -117,7 +173,8 @@ def _measure(
 
     def count_seconds(setting: tuple[str, ...], steps: float) -> float:
         plan = _cut_plan(entry.candidates[setting].plan, steps)
-        return steps * estimate_step_time(plan, entry.machines[setting]).seconds
+        machine, engine = entry.machines[setting], entry.find_engine(setting)
+        return steps * estimate_step_time(plan, machine, engine).seconds
 
     tuned = _tune(entry.candidates, trainer, count_seconds)
     candidate = entry.candidates[tuned]
@@ -146,7 +203,8 @@ def _measure(
     if price is not None:
         money = summarize([estimate_money(s, plan.num_devices, price) for s in seconds])
     mean_plan = _cut_plan(plan, estimate_mean(steps).value)
-    step_time = estimate_step_time(mean_plan, entry.machines[tuned])
+    engine = entry.find_engine(tuned)
+    step_time = estimate_step_time(mean_plan, entry.machines[tuned], engine)
     measures = Measures(
         tuned,
         outcome,
@@ -163,6 +221,7 @@ def _measure(
             else None
         ),
         hardware_efficiency=step_time.compute / step_time.seconds,
+        engine=engine,
     )
     return measures, seconds
 

@@ -150,7 +150,23 @@ class Trainer:
         self._trials[candidate.digest, seed] = trial
         return trial
 
-    def _train(self, candidate: Candidate, seed: int, name: str) -> list[Point]:
+    def run_halfway(self, candidate: Candidate, seed: int) -> float:
+        """Returns the metric after half of the steps. The target must be infinite."""
+        key = ("halfway", candidate.digest, seed, self.target.metric)
+        name = f"{candidate.label}, seed {seed}"
+        points = _read_points(self.peers.run_on_first(lambda: self.journal.get(key)))
+        source = " (from the journal)" if points else ""
+        if not points:
+            half = math.ceil(candidate.scheme.train.steps / 2)
+            points = self._train(candidate, seed, name, half)
+            self.journal.put(key, points)
+        step, value = points[-1]
+        self.note(f"{name}: {self.target.metric} {value:.4g} at step {step:,}{source}")
+        return value
+
+    def _train(
+        self, candidate: Candidate, seed: int, name: str, steps: int | None = None
+    ) -> list[Point]:
         root, noted = candidate.root, time.monotonic()
 
         def open_trial() -> Session:
@@ -166,7 +182,9 @@ class Trainer:
                 self.note(f"{name}: step {step:,}: {self.target.metric} {value:.4g}")
                 noted = time.monotonic()
 
-        outcome = run_trial(open_trial, ToTarget(self.target, report=report))
+        outcome = run_trial(
+            open_trial, ToTarget(self.target, steps=steps, report=report)
+        )
         return outcome.require_points(name)
 
 

@@ -200,13 +200,7 @@ def _draw_panel(ax: Axes, panel: _Panel, all_curves: Sequence[Curve]) -> None:
     ax.set_xlabel(panel.label, parse_math=False)
 
 
-def plot_bars(
-    bars: Mapping[str, float],
-    label: str,
-    unit: str,
-    path: Path,
-    limits: Mapping[str, tuple[float, float]] | None = None,
-) -> None:
+def plot_bars(bars: Mapping[str, float], label: str, unit: str, path: Path) -> None:
     """Plots a horizontal bar chart.
 
     Args:
@@ -214,25 +208,19 @@ def plot_bars(
         label: Title of the value axis.
         unit: Unit of the values, e.g. `"s"`. SI prefixes are added automatically.
         path: Output file. Its suffix selects the format.
-        limits: The intervals of some bars, which are drawn as whiskers.
 
     Raises:
         SetupError: If saving fails.
     """
-    errors = None
-    if limits:
-        ends = [(x, *limits.get(name, (x, x))) for name, x in bars.items()]
-        errors = [[x - low for x, low, _ in ends], [high - x for x, _, high in ends]]
     with open_figure(path, 8, 1 + 0.4 * len(bars)) as figure:
         ax = figure.subplots()
-        container = ax.barh(
-            list(bars), list(bars.values()), xerr=errors, color=COLOURS[0]
-        )
+        container = ax.barh(list(bars), list(bars.values()), color=COLOURS[0])
         ax.bar_label(container, fmt=EngFormatter(unit, places=1), padding=4)
-        ax.set_yticks(range(len(bars)), list(bars), parse_math=False)
+        ax.set_yticks(range(len(bars)), list(bars), parse_math=False, fontsize=8)
         ax.invert_yaxis()
         ax.grid(visible=False, axis="y")
-        ax.margins(x=0.12)  # for the numbers beside the bars
+        ax.margins(x=0.2)  # for the numbers beside the bars
+        ax.locator_params(axis="x", nbins=4)  # Labels with units are wide.
         ax.xaxis.set_major_formatter(EngFormatter(unit))
         ax.set_xlabel(label, parse_math=False)
 

@@ -4,14 +4,14 @@ Import this module lazily, since matplotlib is an optional dependency.
 """
 
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
 from matplotlib.ticker import EngFormatter, FixedLocator, FuncFormatter, NullLocator
 
 from diamond.compiler.plan import MeshAxis
-from diamond.dsl.diagnostics.wording import format_seconds
+from diamond.dsl.diagnostics.wording import format_seconds, format_si
 from diamond.runtime.monitoring.plot import COLOURS, open_figure
 from diamond.runtime.planning.candidates import Candidate
 from diamond.runtime.planning.decisions import describe_values
@@ -28,9 +28,9 @@ TICKS = (
 
 
 def plot_bandwidths(
-    search: Search, candidates: Sequence[Candidate], axis: MeshAxis, path: Path
+    search: Search, candidates: Mapping[str, Candidate], axis: MeshAxis, path: Path
 ) -> None:
-    """Saves a curve for each candidate, over an axis that declares a link.
+    """Saves a curve for each named candidate, over an axis that declares a link.
 
     Raises:
         SetupError: If saving fails.
@@ -40,15 +40,17 @@ def plot_bandwidths(
     # A size by which `cli.chart_files` knows a chart that it may replace.
     with open_figure(path, 12.6, 4) as figure:
         ax = figure.subplots()
-        for candidate, colour in zip(candidates, COLOURS, strict=False):
+        for (name, candidate), colour in zip(candidates.items(), COLOURS, strict=False):
             moved = (
                 search.pricer.price_at(candidate, axis.name, x) for x in bandwidths
             )
             what = "; ".join(describe_values(search.decisions, candidate.values))
-            label = textwrap.fill(what or "as written", 70)
+            label = textwrap.fill(f"{name}: {what or 'as written'}", 70)
             seconds = [search.get_run(each).seconds for each in moved]
             ax.loglog(bandwidths, seconds, color=colour, label=label)
-        ax.axvline(axis.bandwidth, color="#888888", linestyle=":", label="declared")
+        label = f"declared: {format_si(axis.bandwidth, 'bit/s')}"
+        label += f", {format_seconds(axis.latency or 0)}"
+        ax.axvline(axis.bandwidth, color="#888888", linestyle=":", label=label)
         ax.xaxis.set_major_formatter(EngFormatter("bit/s"))
         ax.yaxis.set_major_formatter(FuncFormatter(lambda x, _: format_seconds(x)))
         ax.yaxis.set_major_locator(FixedLocator(TICKS))

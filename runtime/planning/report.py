@@ -11,14 +11,16 @@ from diamond.dsl.diagnostics.wording import (
     format_money,
     format_seconds,
     format_si,
-    format_table,
 )
+from diamond.runtime.comparison.intervals import MARGIN
+from diamond.runtime.console.tables import fit_table, wrap_lines
 from diamond.runtime.planning.candidates import Candidate, count_steps
 from diamond.runtime.planning.decisions import describe_values
 from diamond.runtime.planning.reasons import explain_loss, list_obvious
 from diamond.runtime.planning.search import Search
 
 NUM_RANKED = 5
+OTHER_TARIFFS = "cheaper", "faster"
 WHY_NOT = "why not, if all else stays"
 TITLES = {"time": "fastest", "money": "cheapest", "memory": "smallest"}
 
@@ -29,6 +31,11 @@ class Row(NamedTuple):
     label: str
     candidate: Candidate
     run: RunCost
+
+    @property
+    def steps(self) -> int:
+        """The steps that it is taken to need."""
+        return count_steps(self.candidate.plan, self.candidate.penalty)
 
 
 def list_rows(search: Search) -> list[Row]:
@@ -43,7 +50,7 @@ def list_rows(search: Search) -> list[Row]:
     # The same scheme on other hosts, where time and money disagree.
     cheapest = min(best.runs, key=lambda run: (run.money or 0, run.seconds))
     fastest = min(best.runs, key=lambda run: run.seconds)
-    for label, run in (("cheaper", cheapest), ("faster", fastest)):
+    for label, run in zip(OTHER_TARIFFS, (cheapest, fastest), strict=True):
         if run.is_spot != rows[0].run.is_spot:
             rows.append(Row(label, best, run))
     return rows
@@ -64,20 +71,62 @@ def format_report(search: Search, rows: Sequence[Row]) -> str:
     lines = [
         f"the {TITLES[search.goal.objective]} ways to the loss of "
         f"{best.plan.steps:,} synchronous steps on {devices}, estimated",
-        *(f"  {line}" for line in format_table(table)),
+        *fit_table(table, "  "),
     ]
     if common:
         lines.append(f"  all: {'; '.join(common)}")
     if best.penalty is not None and best.penalty.high > best.penalty.low:
         lines.append(f"  steps of the first: {best.penalty.basis}")
     lines += _describe_shared_link(best.plan)
+    lines += _describe_ties(search, list_ties(search, rows))
     reasons = [
         (describe_values([x.decision], x.option)[0], explain_loss(search, x))
         for x in list_obvious(search, best)
     ]
     if reasons:
         lines += ["", WHY_NOT, *(f"  {what}: {why}" for what, why in reasons)]
-    return "\n".join(lines)
+    return "\n".join(wrap_lines(lines))
+
+
+def list_ties(search: Search, rows: Sequence[Row]) -> list[Row]:
+    """Returns the first row with those within its error, or none if it is alone."""
+    objective, penalty = search.goal.objective, rows[0].candidate.penalty
+    error = MARGIN
+    if penalty is not None and objective != "memory":
+        error = max(MARGIN, penalty.high / penalty.factor)
+
+    def get_cost(row: Row) -> float:
+        costs = {"time": row.run.seconds, "money": row.run.money or 0}
+        return costs.get(objective, row.candidate.memory)
+
+    ties = [
+        row
+        for row in rows
+        if row.label not in OTHER_TARIFFS
+        and not describe_failure(search, row)
+        and get_cost(row) <= error * get_cost(rows[0])
+    ]
+    return ties if len(ties) > 1 else []
+
+
+def _describe_ties(search: Search, ties: Sequence[Row]) -> list[str]:
+    """Names the ties, and what each would take if a link fell short of its promise."""
+    if not ties:
+        return []
+    *others, last = (row.label for row in ties)
+    lines = [
+        "",
+        f"rows {', '.join(others)} and {last} are too close to tell apart: they differ "
+        "by less than the estimates may err",
+    ]
+    if (axis := search.find_link(ties[0].candidate)) and axis.bandwidth:
+        price_at, slow = search.pricer.price_at, axis.bandwidth / 10
+        runs = (search.get_run(price_at(x.candidate, axis.name, slow)) for x in ties)
+        times = ", ".join(format_seconds(run.seconds) for run in runs)
+        lines.append(
+            f"  with a tenth of the bandwidth over {axis.name}, they take {times}"
+        )
+    return lines
 
 
 def _describe_shared_link(plan: Plan) -> list[str]:
@@ -168,6 +217,7 @@ def serialize_report(search: Search, rows: Sequence[Row]) -> dict[str, Any]:
             {"label": row.label, **_serialize(search, row.candidate, row.run)}
             for row in rows
         ],
+        "too_close": [row.label for row in list_ties(search, rows)],
         "why_not": [
             {"values": dict(x.option), "reason": explain_loss(search, x)}
             for x in list_obvious(search, best)

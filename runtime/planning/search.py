@@ -8,6 +8,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from diamond.compiler.cost.money import RunCost
+from diamond.compiler.plan import MeshAxis
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.planning.candidates import Candidate, Pricer, Rejection
 from diamond.runtime.planning.decisions import (
@@ -100,6 +101,12 @@ class Search:
                 results = self._price_options(best, decision)
                 best = next(each for each in results if isinstance(each, Candidate))
         return self.choose([best])[0]
+
+    def find_link(self, candidate: Candidate) -> MeshAxis | None:
+        """Returns the outermost open axis, or else the outermost one with a link."""
+        names = {decision.axis for decision in self.decisions}
+        linked = [axis for axis in candidate.plan.axes if axis.bandwidth]
+        return min(linked, key=lambda axis: axis.name not in names, default=None)
 
     def list_alternatives(self, best: Candidate) -> list[Alternative]:
         """Returns the options that lost, each as it was when it was decided.

@@ -18,6 +18,7 @@ from diamond.runtime.sweeps.standings import Standings
 
 NUM_COLUMNS = 3
 GREY = "#999999"
+ABOVE = 1.04  # in heights of a panel
 MARKS: dict[str, dict[str, Any]] = {
     "finished": {"marker": "o", "color": COLOURS[0]},
     "pruned": {"marker": "o", "color": GREY, "markerfacecolor": "none"},
@@ -40,6 +41,7 @@ def plot_search(search: Standings, path: Path) -> None:
         for ax, domain, name in zip(axes[1:], domains, names, strict=False):
             _draw_values(ax, search, domain)
             ax.set_xlabel(name)
+            ax.set_ylabel("at the end of a trial")
         for ax in axes[num_panels:]:
             ax.remove()
         if domains:
@@ -80,14 +82,20 @@ def _draw_values(ax: Axes, search: Standings, domain: Domain) -> None:
     marked: dict[str, list[tuple[float, float]]] = {name: [] for name in MARKS}
     for trial in search.trials:
         x = place(trial.values[domain.path])
-        if trial.status == "diverged":
-            marked["diverged"].append((x, top))
-        elif trial.value is not None:
-            kind = trial.status if trial.value <= top else "off the scale"
-            marked[kind].append((x, min(trial.value, top)))
+        if trial.status == "finished" and trial.value is not None:
+            is_shown = trial.value <= top
+            kind, y = (
+                ("finished", trial.value) if is_shown else ("off the scale", ABOVE)
+            )
+            marked[kind].append((x, y))
+        elif trial.status in MARKS:
+            # Its value is that of an earlier step, so only its place is marked.
+            marked[trial.status].append((x, ABOVE))
     for name, points in marked.items():
         if points:
             style = {"linestyle": "", "scaley": False, "clip_on": False, **MARKS[name]}
+            if name != "finished":
+                style["transform"] = ax.get_xaxis_transform()
             ax.plot(*zip(*points, strict=True), label=name, **style)
     if (best := search.best) and best.value is not None:
         x = place(best.values[domain.path])

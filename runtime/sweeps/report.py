@@ -8,6 +8,7 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_count, format_seconds, format_table
 from diamond.dsl.vocabulary.vary import Range
+from diamond.runtime.console.tables import fit_table
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.standings import Standings
 from diamond.runtime.sweeps.trial import Trial
@@ -53,9 +54,9 @@ def describe_search(
     title = f"{search.name}: {trials} in {format_seconds(search.seconds)}"
     if not search.trials:
         return title
-    lines = format_table(tabulate_trials(search)[: 1 + MAX_ROWS])
+    lines = fit_table(tabulate_trials(search)[: 1 + MAX_ROWS], "  ")
     if (hidden := len(search.trials) - MAX_ROWS) > 0:
-        lines.append(f"and {hidden} more, which --format json lists")
+        lines.append(f"  and {hidden} more, which --format json lists")
 
     notes = []
     if best := search.best:
@@ -67,7 +68,8 @@ def describe_search(
         notes.append(["paused", f"{search.find_run(last)}: {way_out} to go on"])
     if picture:
         notes.append(["picture", str(picture)])
-    body = [f"  {line}" for line in (*lines, "", *format_table(notes))]
+    # Commands and paths stay whole, so that they can be copied.
+    body = [*lines, "", *(f"  {line}" for line in format_table(notes))]
     return "\n".join(map(str.rstrip, [f"{title} ({parts})", *body])).rstrip()
 
 

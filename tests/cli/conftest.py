@@ -50,3 +50,18 @@ def call(capsys):
         return code, *capsys.readouterr()
 
     return called
+
+
+@pytest.fixture
+def figures(monkeypatch):
+    """The figures that have been saved."""
+    from matplotlib.figure import Figure
+
+    saved, save = [], Figure.savefig
+
+    def record(figure, path):
+        saved.append(figure)
+        save(figure, path)
+
+    monkeypatch.setattr(Figure, "savefig", record)
+    return saved

@@ -1,6 +1,7 @@
 """What `compare` ranks first, and what it makes of schemes that are refused."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -45,14 +46,31 @@ def test_the_figures_are_those_of_explain(call, scheme):
     assert row["wire_seconds"] is None
 
 
-def test_schemes_as_a_table(call, scheme, tmp_path):
-    other = tmp_path / "other.diamond"
+def test_schemes_as_a_table(call, scheme, monkeypatch):
+    monkeypatch.chdir(scheme.parent)
+    scheme, other = Path(scheme.name), Path("other.diamond")
     other.write_text(scheme.read_text().replace("every = 3", "every = 6"))
     code, out, _ = call("compare", scheme, other)
     titles, first, second, *_ = out.splitlines()
     assert code == 0
     assert titles.startswith(" " * len(str(other)) + "  sent over site  of a dense")
     assert (first.split()[0], second.split()[0]) == (str(other), str(scheme))
+
+
+def test_long_names_fit_100_columns(call, scheme):
+    rule = "replicas.site.consistency=local(every=2,outer=nesterov(lr=0.4))"
+    _, out, _ = call("compare", scheme, "--try", rule, "--set", "hardware.device=a100")
+    assert max(map(len, out.splitlines())) <= 100
+    assert rule in out
+
+
+def test_an_engine_that_cannot_be_priced_is_refused(call, scheme):
+    code, _, err = call("compare", scheme, "--engine", "actors")
+    assert code == 1 and "needs a `device`" in err
+    alone = "--set", "hardware.device=a100", "--set", "mesh.site=1"
+    for job in (), ("--to", "loss=1"):
+        code, _, err = call("compare", scheme, "--engine", "actors", *alone, *job)
+        assert code == 1 and "`--engine actors` cannot run this scheme" in err
 
 
 @pytest.mark.slow
@@ -65,7 +83,8 @@ def test_a_picture_of_the_costs(call, scheme, tmp_path):
         assert label in text
     call("compare", scheme, *tries, "--link", "1 Mbit/s, 20 ms")
     assert "time on the wire" in picture.read_text()
-    assert "link of site: 1 Mbit/s, 20 ms" in picture.read_text()
+    assert "link site = 1 Mbit/s, 20 ms" in picture.read_text()
+    assert "local(every = 3), int4 over site" in picture.read_text()
 
 
 def test_a_link_without_latency_is_noted(call, scheme):

@@ -1,5 +1,6 @@
 """`compare --to`: what it reports and refuses, and that it goes on after a kill."""
 
+import itertools
 import json
 import subprocess
 import sys
@@ -61,7 +62,51 @@ def test_schemes_are_trained_once_and_priced_for_any_link(call, file):
         "compare", "b.diamond", *arguments[2:], "--link", "9 Gbit/s, 1 us"
     )
     assert err.count("from the journal") == 6
-    assert "times are estimated for device = a100; site = 9 Gbit/s" in out
+    assert "device = a100; link site = 9 Gbit/s" in out
+
+
+@pytest.mark.slow
+def test_a_target_without_a_value_is_where_the_first_scheme_is_halfway(call, file):
+    arguments = "compare", file, "--set", LOCAL, "--plain", "--to", "accuracy", *LINK
+    code, out, err = call(*arguments, "--seeds", 2, "--format", "json")
+    report = json.loads(out)
+    assert code == 0, err
+    lines = Path("runs/compare.jsonl").read_text().splitlines()[1:3]
+    steps, values = zip(*(json.loads(line)[-1][-1] for line in lines), strict=True)
+    assert steps == (20, 20)
+    assert 0 <= min(values) - report["target"]["value"] < 0.001
+    assert [row["outcome"] for row in report["schemes"]] == ["reached"] * 2
+    # The plain scheme is the other's synchronous counterpart, and is trained once.
+    assert err.count("reached at") == 4
+
+    _, out, err = call(*arguments, "--seeds", 2)
+    assert err.count("from the journal") == 6
+    assert "what plain has after half of its steps" in out
+
+
+def test_a_target_without_a_value_is_that_of_the_best_setting(call, file, monkeypatch):
+    # The two settings, and then the two seeds of the better.
+    values = itertools.chain([3.0, 2.0, 1.2341, 1.1], itertools.repeat(1.0))
+    monkeypatch.setattr(
+        trials, "run_trial", lambda *_: Outcome("finished", [(20, next(values))])
+    )
+    grid = "--tune", "train.optimizer.lr=0.1,0.2"
+    _, out, err = call("compare", file, "--to", "loss", "--seeds", 2, *grid)
+    assert out.startswith("to a held-out loss of at most 1.24,")
+    assert "lr=0.2, seed 0: loss 1.234 at step 20" in err
+
+
+def test_a_scheme_that_diverges_gives_no_target(call, file, curve):
+    curve += [(12, float("nan"))]
+    code, _, err = call("compare", file, "--to", "loss")
+    assert code == 1 and "as in --to loss=NUMBER" in err
+
+
+def test_the_report_fits_100_columns(call, file, curve):
+    tries = "--try", LOCAL, "--try", "replicas.site.compression=int8(block=64)"
+    for target in ("loss=1", "loss=0.5"):
+        _, out, _ = call("compare", file, *tries, "--to", target, *LINK)
+        assert max(map(len, out.splitlines())) <= 100
 
 
 def test_an_edited_file_or_plugin_is_trained_anew(call, file, curve, monkeypatch):
@@ -155,7 +200,31 @@ def test_without_a_target_a_device_gives_the_time_of_a_step(call, file):
 def test_a_chart_of_the_times_can_be_drawn_again(call, file, curve):
     for target in ("loss=1", "loss=0.5"):
         assert call("compare", file, "--to", target, "--plot", "times.svg")[0] == 0
-    assert "a.diamond (not reached)" in Path("times.svg").read_text()
+    assert "not reached" in Path("times.svg").read_text()
+
+
+@pytest.mark.slow
+def test_the_chart_shows_what_the_verdict_rests_on(call, file, figures, monkeypatch):
+    # Seeds differ by more than the schemes do, so the intervals of the times overlap.
+    counts = iter([10, 20, 40] * 2)
+    monkeypatch.setattr(
+        trials, "run_trial", lambda *_: Outcome("finished", [(1, 2), (next(counts), 1)])
+    )
+    arguments = "--try", LOCAL, "--to", "loss=1", *LINK, "--plot", "a.svg"
+    _, out, _ = call("compare", file, *arguments, "--format", "json")
+    dense, local = json.loads(out)["schemes"]
+    assert local["seconds"]["high"] > dense["seconds"]["low"]
+    curves, speedups = figures[0].axes
+    ends = [line.get_xdata()[-1] for line in curves.lines[:6]]
+    steps = [row["step_seconds"] for row in (dense, local)]
+    assert ends == pytest.approx([s * n for s in steps for n in (10, 20, 40)])
+    label = next(text for text in speedups.texts if "faster" in text.get_text())
+    assert label.xy == (local["speedup"]["value"], 1)
+    [[low, _], [high, _]] = speedups.collections[-1].get_segments()[0]
+    assert (low, high) == (local["speedup"]["low"], local["speedup"]["high"])
+    text = Path("a.svg").read_text()
+    for words in ("site = 1 Mbit/s, 20 ms", "local(every = 4), uncompressed over site"):
+        assert words in text
 
 
 @pytest.mark.slow

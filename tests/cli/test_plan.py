@@ -1,5 +1,6 @@
 """`diamondc plan`: the choice, what is said of it, and the file afterwards."""
 
+import itertools
 import json
 import math
 import shlex
@@ -7,8 +8,10 @@ import shlex
 import pytest
 
 from diamond.dsl.load import load_scheme
+from diamond.runtime.comparison import trials
 from diamond.runtime.planning import decisions, planner
 from diamond.runtime.planning.priors import EXACT, Penalty
+from diamond.runtime.training.trial import Outcome
 
 FILE = """\
 # Two sites.
@@ -50,6 +53,11 @@ def ask(call, *arguments):
     return json.loads(out)
 
 
+def find_command(text, name):
+    line = next(x for x in text.splitlines() if x.startswith(f"  diamondc {name} "))
+    return shlex.split(line)[1:]
+
+
 def test_a_thin_link_gets_rare_small_messages(call, file):
     report = ask(call, file)
     assert report["choice"] == {RULE: "local(every = 32)", CODEC: "int8"}
@@ -70,6 +78,7 @@ def test_a_free_link_gets_the_exact_mean_and_a_reason(call, file):
     assert out.splitlines()[2].endswith("uncompressed over site")
     assert "int8 over site: coding takes" in out
     assert "train.steps" not in err
+    assert "diamondc compare" not in err  # The choice is the plain scheme.
 
 
 def test_memory_gets_the_smallest_and_not_the_fastest(call, file):
@@ -93,14 +102,77 @@ def test_spot_is_cheapest_and_not_fastest(call, file):
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_writing_changes_only_the_holes(call, file, newline):
+def test_writing_changes_only_the_holes_and_the_steps(call, file, newline):
     file.write_bytes(FILE.replace("\n", newline).encode("utf-8-sig"))
+    steps = ask(call, file, "--engine", "mesh")["ranking"][0]["steps"]
     code, _, err = call("plan", file, "--write", "--engine", "mesh")
     filled = FILE.replace("auto", "local(every = 32)", 1).replace("auto", "int8")
+    filled = filled.replace("steps = 400", f"steps = {steps}")
     assert code == 0
     assert file.read_bytes() == filled.replace("\n", newline).encode("utf-8-sig")
-    command = next(line for line in err.splitlines() if "diamondc run" in line)
-    assert shlex.split(command)[:4] == ["diamondc", "run", str(file), "--set"]
+    assert find_command(err, "run") == ["run", str(file)]
+    assert not load_scheme(str(file))[1]
+
+
+@pytest.mark.parametrize("write", [(), ("--write",)])
+def test_the_printed_commands_have_the_planned_steps(call, file, write):
+    fixed = "--engine", "mesh", "--set", "train.steps=64"
+    steps = ask(call, file, *fixed)["ranking"][0]["steps"]
+    _, _, err = call("plan", file, *fixed, *write)
+    for words in find_command(err, "run"), find_command(err, "compare"):
+        overrides = [b for a, b in itertools.pairwise(words) if a == "--set"]
+        assert load_scheme(words[1], overrides)[0].train.steps == steps
+
+
+@pytest.mark.parametrize(
+    "engine", [(), pytest.param(("--engine", "mesh"), marks=pytest.mark.slow)], ids=str
+)
+def test_the_printed_comparison_prices_the_first_and_the_plain_row(
+    call, file, engine, monkeypatch
+):
+    monkeypatch.chdir(file.parent)
+    # On accelerators, only actors hide a round behind the next steps.
+    file.write_text(FILE.replace("1 Mbit/s, 20 ms", "100 Gbit/s, 200 us"))
+    exchanges = [("synchronous", "none"), ("local(every = 32, delay = 31)", "int8")]
+    monkeypatch.setattr(decisions, "list_exchanges", lambda: exchanges)
+    curve = Outcome("finished", [(1, 2.0), (10, 1.0)])
+    monkeypatch.setattr(trials, "run_trial", lambda *_: curve)
+    _, out, err = call("plan", file, "--write", *engine, "--format", "json")
+    report = json.loads(out)
+    exact = {RULE: "synchronous", CODEC: "none"}
+    plain = next(x for x in report["candidates"] if x["values"] == exact)
+    planned = [
+        (x["engine"], x["step"]["seconds"]) for x in (plain, report["ranking"][0])
+    ]
+    assert planned[1][0] == (engine[1] if engine else "actors")
+
+    _, out, _ = call(*find_command(err, "compare"), "--format", "json")
+    trained = json.loads(out)["schemes"]
+    _, out, _ = call("compare", file, "--plain", *engine, "--format", "json")
+    for rows in trained, json.loads(out)[::-1]:
+        assert [row["is_plain"] for row in rows] == [True, False]
+        assert [(x["engine"], x["step_seconds"]) for x in rows] == planned
+
+
+def test_rows_that_the_estimates_cannot_order_are_named(call, file, monkeypatch):
+    exchanges = [("local(every = 32)", codec) for codec in ("none", "int8", "int4")]
+    monkeypatch.setattr(decisions, "list_exchanges", lambda: exchanges)
+    assert ask(call, file)["too_close"] == []
+    # Latency is most of the time here, so the codec hardly matters.
+    quick = "--set", "hardware.site=10 Gbit/s, 20 ms"
+    assert ask(call, file, *quick)["too_close"] == ["1", "2", "3"]
+    text = " ".join(call("plan", file, *quick)[1].split())
+    assert "rows 1, 2 and 3 are too close to tell apart" in text
+    assert "with a tenth of the bandwidth over site, they take" in text
+
+
+def test_the_report_fits_100_columns(call, file):
+    rule = "local(every = 32, delay = 31, progress = keep, outer = nesterov(lr = 0.4))"
+    file.write_text(f"{FILE}vary {{ {RULE} = [{rule}, synchronous] }}")
+    code, out, err = call("plan", file)
+    assert code == 0, err
+    assert max(map(len, out.splitlines())) <= 100
+    assert f"{rule}, int8 over site" in " ".join(out.split())
 
 
 @pytest.mark.parametrize("rule", ["auto", "local(every = 32, delay = 31)"])
@@ -238,7 +310,8 @@ def test_a_chart_replaces_only_a_chart(call, file, tmp_path):
     pytest.importorskip("matplotlib")
     chart = tmp_path / "plan.svg"
     assert [call("plan", file, "--plot", chart)[0] for _ in range(2)] == [0, 0]
-    assert "bandwidth of the link of site" in chart.read_text()
+    for text in ("bandwidth of the link of site", "1: local(every = 32)", "1 Mbit/s"):
+        assert text in chart.read_text()
     chart.write_text("<svg>mine</svg>")
     assert call("plan", file, "--plot", chart)[0] == 2
     assert chart.read_text() == "<svg>mine</svg>"

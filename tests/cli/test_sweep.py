@@ -260,3 +260,25 @@ def test_optuna_is_asked_for_by_its_extra(call, monkeypatch):
     Path("a.diamond").write_text(f"{TEXT}vary {{ {LR} = [1] }}\n")
     code, _, err = call("sweep", "a.diamond")
     assert (code, "diamondc[sweep]" in err) == (2, True)
+
+
+@pytest.mark.slow
+def test_the_picture_sets_only_final_values_side_by_side(sweep, figures):
+    report = sweep(f"{LR} = 1e-3 .. 1 log", "--trials", "10")
+    _, ax = figures[0].axes
+    marks = {line.get_label(): line for line in ax.lines}
+    pruned = [t["numbers"][LR] for t in report["trials"] if t["status"] == "pruned"]
+    assert list(marks["pruned"].get_xdata()) == pruned
+    for name, line in marks.items():
+        heights = line.get_transform().transform(line.get_xydata())[:, 1]
+        assert all(heights > ax.bbox.y1) == (name not in ("finished", "best"))
+
+
+def test_the_table_fits_100_columns(call):
+    text = f"{TEXT}mesh {{ chip = 2 }}\nreplicas over chip {{ }}\n"
+    rule = "local(every = 2, delay = 1, progress = keep, outer = nesterov(lr = 0.4))"
+    vary = f"data.batch = [33]; replicas.chip.consistency = [{rule}]"
+    Path("a.diamond").write_text(f"{text}vary {{ {vary} }}\n")
+    _, out, _ = call("sweep", "a.diamond")
+    assert max(map(len, out.splitlines())) <= 100
+    assert rule in out and "failed" in out

@@ -194,3 +194,24 @@ def test_errors_beside_the_holes_are_reported_once():
     with pytest.raises(SchemeError) as caught:
         check_fillable(SOURCE, ["train.steps=auto", "train.sead=1"])
     assert [error.code for error in caught.value.diagnostics] == ["D034", "D022"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("train {steps=3 epochs} # long", "train {steps=96} # long"),
+        ("train {clip=1 # low\n}", "train {clip=1; steps = 96 # low\n}"),
+        ("train {}", "train {steps = 96}"),
+        ("# none", "# none\ntrain { steps = 96 }\n"),
+        # A constant without a use would get a warning.
+        ("let steps=9; train {steps=steps}", "let steps=96; train {steps=steps}"),
+        ("let n=9; train {steps=n; seed=n}", "let n=9; train {steps=96; seed=n}"),
+    ],
+)
+def test_steps_are_written_wherever_the_file_has_them(before, after):
+    start = "mesh {a=2}; replicas over a {compression=%s}\n"
+    source = Source("a", start % "auto" + before)
+    text = fill_holes(source, {"replicas.a.compression": "int8"}, steps=96)
+    assert text == start % "int8" + after
+    scheme, warnings = load_source(Source("a", text))[:2]
+    assert (scheme.train.steps, list(warnings)) == (96, [])

@@ -1,0 +1,56 @@
+"""Tables and sentences that fit a terminal, however long a user's names are."""
+
+import textwrap
+from collections.abc import Iterable, Sequence
+from itertools import zip_longest
+
+from diamond.dsl.diagnostics.wording import format_table
+
+WIDTH = 100
+# Longer names of rows leave too little room to be repeated.
+MAX_NAME = 30
+
+
+def wrap_lines(lines: Iterable[str]) -> list[str]:
+    """Breaks each line that is too long between words, and indents its rest."""
+    indents = ((x, " " * (len(x) - len(x.lstrip()) + 2)) for x in lines)
+    return [part for x, indent in indents for part in _wrap(x, WIDTH, indent)]
+
+
+def fit_table(rows: Sequence[Sequence[str]], indent: str = "") -> list[str]:
+    """Formats a header and rows as one table, or as several that share the columns.
+
+    Each part repeats the first column, or numbers the rows if that is wide.
+
+    Example:
+        >>> fit_table([["", "a", "b"], ["x", "1", "2" * 97]])[:4]
+        ['   a', 'x  1', '', '   b']
+    """
+    room = WIDTH - len(indent)
+
+    def fits(columns: Sequence[Sequence[str]]) -> bool:
+        return sum(max(map(len, column)) + 2 for column in columns) - 2 <= room
+
+    columns = list(zip(*rows, strict=True))
+    if fits(columns):
+        return [indent + line for line in format_table(rows)]
+    if max(map(len, columns[0])) > MAX_NAME:
+        columns.insert(0, ("", *map(str, range(1, len(rows)))))
+    parts = [columns[:2]]
+    for column in columns[2:]:
+        if not fits([*parts[-1], column]):
+            parts.append(columns[:1])
+        parts[-1].append(column)
+    widest = room - max(map(len, columns[0])) - 2
+    lines = []
+    for part in parts:
+        cells = ([_wrap(x, widest) for x in row] for row in zip(*part, strict=True))
+        table = [line for row in cells for line in zip_longest(*row, fillvalue="")]
+        lines += ["", *(indent + line for line in format_table(table))]
+    return lines[1:]
+
+
+def _wrap(text: str, width: int, indent: str = "") -> list[str]:
+    if len(text) <= width:
+        return [text]
+    return textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False)

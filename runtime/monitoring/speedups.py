@@ -1,0 +1,89 @@
+"""The picture of `diamondc compare --to`: held-out curves, and the verdicts.
+
+It shows the intervals of the speed-ups, on which verdicts rest. Those of the times can
+overlap although one scheme is faster with every seed.
+
+Import this module lazily, since matplotlib is an optional dependency.
+"""
+
+import textwrap
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from matplotlib.axes import Axes
+from matplotlib.ticker import FuncFormatter, LogLocator
+
+from diamond.dsl.diagnostics.wording import format_seconds
+from diamond.runtime.comparison.intervals import CONFIDENCE, MARGIN
+from diamond.runtime.monitoring.plot import COLOURS, LOG_SCALE_RATIO, open_figure
+
+GREY = "#888888"
+
+
+def plot_speedups(picture: Mapping[str, Any], path: Path) -> None:
+    """Saves the `picture` of a comparison's result, or raises a `SetupError`."""
+    rows = picture["rows"]
+    names = [_fill(row["name"], 44) for row in rows]
+    title = _fill(picture["title"], 90)
+    # In steps of 0.4, by which `cli.chart_files` knows a chart that it may replace.
+    below = 0.4 * (2 + len(rows) * max(2, *((x.count("\n") + 3) // 2 for x in names)))
+    above = 3.4 + 0.4 * (title.count("\n") // 2)
+    with open_figure(path, 8, above + below) as figure:
+        figure.suptitle(title, fontsize=10, parse_math=False)
+        grid = figure.add_gridspec(2, height_ratios=(above - 0.6, below))
+        top, bottom = (figure.add_subfigure(grid[n]).subplots() for n in range(2))
+        _draw_curves(top, picture)
+        _draw_speedups(bottom, rows, names)
+
+
+def _fill(text: str, width: int) -> str:
+    return "\n".join(textwrap.fill(line, width) for line in text.splitlines())
+
+
+def _draw_curves(ax: Axes, picture: Mapping[str, Any]) -> None:
+    ends = []
+    for index, row in enumerate(picture["rows"]):
+        for curve in row["curves"]:
+            colour = COLOURS[index % len(COLOURS)]
+            ax.plot(*zip(*curve, strict=True), ".-", color=colour, lw=1, markersize=3)
+            ends.append(curve[-1][0])
+    target = ax.axhline(picture["target"], color=GREY, linestyle=":")
+    ax.legend([target], [f"target: {picture['target']:g}"], frameon=False)
+    if max(ends) >= LOG_SCALE_RATIO * min(ends):
+        ax.set_xscale("log")
+    ax.xaxis.set_major_formatter(FuncFormatter(lambda x, _: format_seconds(x)))
+    ax.set_xlabel("estimated time, with a curve for each seed")
+    ax.set_ylabel(f"held-out {picture['metric']}", parse_math=False)
+
+
+def _draw_speedups(
+    ax: Axes, rows: Sequence[Mapping[str, Any]], names: Sequence[str]
+) -> None:
+    ax.axvspan(1 / MARGIN, MARGIN, color=GREY, alpha=0.3, linewidth=0)
+    ax.set_xscale("log")
+    ax.set_yticks(range(len(rows)), names, parse_math=False, fontsize=9)
+    shown = [1 / MARGIN, MARGIN]
+    for y, (row, name) in enumerate(zip(rows, ax.get_yticklabels(), strict=True)):
+        colour = COLOURS[y % len(COLOURS)]
+        name.set_color(colour)
+        value, low, high = row["speedup"] or (1, None, None)
+        if row["speedup"]:
+            ax.plot(value, y, "o", color=colour)
+        if low and high:
+            ax.hlines(y, low, high, color=colour)
+        # An interval from two seeds may be endless, and then runs off the axis.
+        shown += [max(low or value, value / 100), min(high or value, value * 100)]
+        above: dict[str, Any] = {"xytext": (0, 7), "textcoords": "offset points"}
+        ax.annotate(row["text"], (value, y), ha="center", fontsize=9, **above)
+    span = max(shown) / min(shown)
+    ax.set_xlim(min(shown) / span**0.35, max(shown) * span**0.35)
+    ax.set_ylim(len(rows) - 0.5, -0.7)
+    ax.xaxis.set_major_locator(LogLocator(subs=(1,) if span > 50 else (1, 2, 5)))
+    ax.xaxis.set_major_formatter("{x:g}x")
+    ax.minorticks_off()
+    ax.grid(visible=False, axis="y")
+    ax.set_xlabel(
+        f"speed-up over the first, with its {CONFIDENCE:.0%} interval\n"
+        "(a difference must lie wholly outside the grey band)"
+    )
