@@ -195,6 +195,9 @@ class Scheme:
             raise ValueError(f"`name` of a scheme {violation}")
         # The fields are not declared with `arg`, so check them by their annotations.
         for field in fields(self):
+            # Checking a `vary` block builds dozens of schemes, mostly of defaults.
+            if getattr(self, field.name) is field.default:
+                continue
             if item_cls := find_item_type(field.type):
                 freeze_list(self, field.name)
                 names = [cls.__name__ for cls in get_args(item_cls) or [item_cls]]

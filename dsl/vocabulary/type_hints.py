@@ -33,15 +33,20 @@ def find_item_type(hint: object) -> type | None:
         <class 'float'>
     """
     for option in _split_union(hint):
-        if typing.get_origin(option) is tuple:
+        if not isinstance(option, type) and typing.get_origin(option) is tuple:
             return typing.cast(type, typing.get_args(option)[0])
     return None
 
 
 def _split_union(hint: object) -> tuple[object, ...]:
     """Returns the options of a union, or `(hint,)` for any other hint."""
+    # Every term that is built asks, and `typing.get_origin` is slow.
+    if isinstance(hint, type):
+        return (hint,)
+    if isinstance(hint, types.UnionType):
+        return hint.__args__
     # `A | B` evaluates to a `typing.Union` with a generic, e.g. `Scheduled[T]`.
-    is_union = typing.get_origin(hint) in (types.UnionType, typing.Union)
+    is_union = typing.get_origin(hint) is typing.Union
     return typing.get_args(hint) if is_union else (hint,)
 
 
