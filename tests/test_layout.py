@@ -82,6 +82,7 @@ ROOMS = {
         "islands",
         "federation",
         "reports",
+        "editor",
         "cli",
     ),
 }

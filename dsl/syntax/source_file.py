@@ -46,7 +46,7 @@ def read_source(path: str | os.PathLike[str]) -> Source:
     try:
         contents = _read_bytes(name)
         check_size(len(contents), Source(name, ""))
-        return Source(name, _convert_line_ends(contents.decode("utf-8-sig")))
+        return Source(name, convert_line_ends(contents.decode("utf-8-sig")))
     except UnicodeDecodeError as error:
         raise _make_encoding_error(name, error) from None
     except (OSError, ValueError) as error:
@@ -64,12 +64,12 @@ def restore_encoding(path: str | os.PathLike[str], text: str) -> str:
     """
     contents = _read_bytes(os.fspath(path))
     old = contents.decode("utf-8", "replace")
-    if _convert_line_ends(old) != old:
+    if convert_line_ends(old) != old:
         text = re.sub(r"(?<!\r)\n", "\r", text)
     return f"\ufeff{text}" if contents.startswith(codecs.BOM_UTF8) else text
 
 
-def _convert_line_ends(text: str) -> str:
+def convert_line_ends(text: str) -> str:
     """Replaces bare CRs with LFs if they end most lines. Stray ones remain errors."""
     converted, count = re.subn(r"\r(?!\n)", "\n", text)
     return converted if count > text.count("\n") else text

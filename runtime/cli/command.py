@@ -66,6 +66,7 @@ class LazyGroup(click.Group):
         "invite",
         "join",
         "launch",
+        "lsp",
         "new",
         "plan",
         "plot",

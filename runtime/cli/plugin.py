@@ -21,16 +21,12 @@ from diamond.runtime.system.plugin_errors import PLUGIN_FOLDERS
 PLUGIN_FILES_KEY = "diamond.plugins"
 
 
-def _import_plugins(
-    context: click.Context, parameter: click.Parameter, files: tuple[str, ...]
-) -> None:
-    """Click callback that imports each file as a module named after its stem.
+def import_plugins(files: tuple[str, ...]) -> None:
+    """Imports each file as a module named after its stem.
 
     Raises:
         SetupError: If a path is not a Python file, or importing it raises.
     """
-    # `launch` reads this entry to forward the plugins to its workers.
-    context.meta[PLUGIN_FILES_KEY] = files
     for file in files:
         path = Path(file)
         if path.suffix != ".py" or not path.is_file():
@@ -62,13 +58,21 @@ def _locate_error(error: Exception, file: str, origin: str | None) -> str:
     return f"{file}:{error.lineno}" if isinstance(error, SyntaxError) else file
 
 
+def _take_plugins(
+    context: click.Context, parameter: click.Parameter, files: tuple[str, ...]
+) -> None:
+    # `launch` reads this entry to forward the plugins to its workers.
+    context.meta[PLUGIN_FILES_KEY] = files
+    import_plugins(files)
+
+
 plugins = click.option(
     "--plugin",
     "plugin_files",
     metavar="FILE.py",
     multiple=True,
     expose_value=False,
-    callback=_import_plugins,
+    callback=_take_plugins,
     help="Import a Python file, so that the scheme can use its @diamond.model, "
     "@diamond.loss, @diamond.data and @diamond.optimizer. May be repeated.",
 )

@@ -28,6 +28,7 @@ EXPECTED = (
     "needs IPv6",
     "needs Chromium",
     "needs SeaweedFS",
+    "needs Neovim",
     "needs setpriv",
     "needs the Hugging Face hub",
     # `--within`

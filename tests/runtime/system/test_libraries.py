@@ -214,9 +214,8 @@ def test_the_remedy_names_the_versions_of_the_lock():
 def test_every_range_has_an_end_and_holds_the_lock():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    lines = project["dependencies"] + [
-        line for name in ("data", "plot", "ray", "tensorboard") for line in extras[name]
-    ]
+    names = ("data", "lsp", "plot", "ray", "tensorboard")
+    lines = project["dependencies"] + [line for name in names for line in extras[name]]
     ranges = {each.name: each.specifier for each in map(Requirement, lines)}
     assert [name for name, allowed in ranges.items() if "9999" in allowed] == []
     for pin, version in read_lock():

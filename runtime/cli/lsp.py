@@ -1,0 +1,42 @@
+"""`diamondc lsp`: the language server that an editor starts. It imports no JAX."""
+
+import os
+
+import click
+
+from diamond.runtime.cli import options
+from diamond.runtime.cli.gc_freeze import freeze_imports
+from diamond.runtime.cli.plugin import import_plugins
+from diamond.runtime.failures import SetupError
+
+
+@click.command(
+    epilog=options.format_examples("diamondc lsp", "diamondc lsp --plugin my_models.py")
+)
+@click.option(
+    "--plugin",
+    "plugin_files",
+    metavar="FILE.py",
+    multiple=True,
+    help="Import a Python file, so that schemes can use its words. May be repeated.",
+)
+def lsp(plugin_files: tuple[str, ...]) -> None:
+    """Serve an editor as a language server.
+
+    An editor starts this command, and talks to it on stdin and stdout. It gets
+    diagnostics and their fixes, completion, hover and formatting. Requires
+    `pip install 'diamondc[lsp]'`.
+    """
+    try:
+        with freeze_imports():
+            from diamond.runtime.editor.server import serve
+    except ImportError as error:
+        raise SetupError(
+            "the language server requires pygls 1.3: install it with "
+            "`pip install 'diamondc[lsp]'`"
+        ) from error
+    with os.fdopen(os.dup(1), "wb") as output:
+        # The editor would take what a plugin or its libraries print for a message.
+        os.dup2(2, 1)
+        import_plugins(plugin_files)
+        serve(output)

@@ -1,0 +1,99 @@
+"""The text in an editor's buffer, with its diagnostics and its positions.
+
+Spans count code points from the start of the text. An editor counts lines, and within
+a line the code units of an encoding that was agreed on, most often UTF-16.
+"""
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from diamond.dsl.check.site_data import is_site_data, read_site_data
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
+from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.load import ParsedSource, check_parsed, parse_with_overrides
+from diamond.dsl.syntax.formatter import format_text
+from diamond.dsl.syntax.source_file import convert_line_ends
+
+# For each encoding of the protocol: Python's codec, and the bytes of a code unit.
+ENCODINGS = {
+    "utf-8": ("utf-8", 1),
+    "utf-16": ("utf-16-le", 2),
+    "utf-32": ("utf-32-le", 4),
+}
+BYTE_ORDER_MARK = "\ufeff"
+
+
+@dataclass(frozen=True)
+class Document:
+    r"""One version of a buffer.
+
+    Attributes:
+        path: Where it is or would be saved.
+        text: Its contents, as the editor sent them.
+        encoding: The key in `ENCODINGS` of the units that columns count.
+
+    Example:
+        >>> document = Document("a", "#\r\n# \U0001f48e x")
+        >>> document.to_position(7), document.to_offset(1, 5)
+        ((1, 5), 7)
+    """
+
+    path: str
+    text: str
+    encoding: str = "utf-16"
+
+    @cached_property
+    def source(self) -> Source:
+        """The text as `diamondc check` would read it, with the same offsets."""
+        return Source(self.path, convert_line_ends(self.text))
+
+    @cached_property
+    def parsed(self) -> ParsedSource:
+        """The syntax tree and its errors. Raises `SchemeError` if there is no tree."""
+        return parse_with_overrides(self.source, ())
+
+    @cached_property
+    def diagnostics(self) -> tuple[Diagnostic, ...]:
+        """What `diamondc check` reports, except its warnings of missing weights."""
+        try:
+            if self.parsed.file.find_block("site") and is_site_data(self.source):
+                read_site_data(self.source)
+                return ()
+            return check_parsed(self.parsed).warnings
+        except SchemeError as error:
+            return error.diagnostics
+
+    def to_position(self, offset: int) -> tuple[int, int]:
+        """Returns the line and the column of an offset, both from 0."""
+        line, column = self.source.locate(offset)
+        return line - 1, self._count_units(self.source.get_line(line)[: column - 1])
+
+    def to_offset(self, line: int, column: int) -> int:
+        """Returns the offset of a position, or of the end that it lies beyond."""
+        lines = self.source.text.split("\n")
+        if line >= len(lines):
+            return len(self.text)
+        offset = sum(map(len, lines[:line])) + line
+        for character in lines[line].removesuffix("\r"):
+            column -= self._count_units(character)
+            if column < 0:
+                break
+            offset += 1
+        return offset
+
+    def format(self) -> str:
+        """Returns the formatted text, or the same one if it has syntax errors."""
+        try:
+            text = format_text(self.source)
+        except SchemeError:
+            return self.text
+        # The line ends and the mark are settings of the editor.
+        if self.source.text != self.text:
+            text = text.replace("\n", "\r")
+        elif "\r\n" in self.text:
+            text = text.replace("\n", "\r\n")
+        return BYTE_ORDER_MARK * self.text.startswith(BYTE_ORDER_MARK) + text
+
+    def _count_units(self, text: str) -> int:
+        codec, num_bytes = ENCODINGS[self.encoding]
+        return len(text.encode(codec, "surrogatepass")) // num_bytes

@@ -1,0 +1,118 @@
+"""Turns a diagnostic's help line into an edit, if it spells out what to write.
+
+A help line is written for people, and its text need not belong exactly where the
+diagnostic points. So only known phrases are read, and an edit is tried on a copy before
+it is offered.
+"""
+
+import re
+from dataclasses import replace
+
+from diamond.dsl.diagnostics.diagnostic import Diagnostic
+from diamond.dsl.diagnostics.source import Span
+from diamond.dsl.records import record
+from diamond.dsl.syntax.lexer import lex, prepare_tokens
+from diamond.dsl.syntax.parser import parse
+from diamond.dsl.syntax.recovery import TOKEN_FIXES
+from diamond.dsl.syntax.tree_builder import get_span
+from diamond.dsl.vocabulary.units import QUANTITY_BY_UNIT
+from diamond.runtime.editor.document import Document
+
+# Help for a misspelt or malformed text, which is what the diagnostic underlines.
+SPELLINGS = (
+    r"did you mean `([^`]+)`\?.*",
+    r"put (?:a space before the unit|it in brackets): `([^`]+)`",
+    r'put it in quotes: (".*")',
+    r"if it is a text, write `([^`]+)`",
+)
+REWRITING = r"write `([^`]+)`(?: without quotes|, or `include .*)?"
+# The codes under which `REWRITING` means the underlined text. Legality rules use the
+# same phrase for a whole term, without the arguments that the user gave it.
+REWRITTEN_CODES = frozenset(
+    {"D006", "D007", "D009", "D010", "D013", "D023", "D024", "D031", "D039"}
+    | {"D180", "D190"}
+)
+OTHER_VALUE = r"(?:use|write) `((\w+) = [^`]+)`(?:, .*)?"
+# A text that was shortened, or that leaves something to the user.
+PLACEHOLDER = re.compile(r"…|\.\.\.|^NAME = ")
+
+
+@record
+class Fix:
+    """An edit that puts `text` in the place of `span`."""
+
+    title: str
+    span: Span
+    text: str
+
+    def apply(self, text: str) -> str:
+        """Returns a document's text after the edit."""
+        return text[: self.span.start] + self.text + text[self.span.stop :]
+
+
+def find_fix(document: Document, diagnostic: Diagnostic) -> Fix | None:
+    """Returns the edit that mends one of a document's diagnostics, if there is one.
+
+    Example:
+        >>> document = Document("a", "train { step = 9 }")
+        >>> find_fix(document, document.diagnostics[0]).apply(document.text)
+        'train { steps = 9 }'
+    """
+    file, errors = parse(document.source)
+    if file is None or diagnostic.span is None:
+        return None
+    fix = _read_help(document, diagnostic, diagnostic.span)
+    if fix is None or PLACEHOLDER.search(fix.text):
+        return None
+    mended = replace(document, text=fix.apply(document.text))
+    start, stop = fix.span.start, fix.span.start + len(fix.text)
+    remains = any(
+        other.code == diagnostic.code
+        and other.span is not None
+        and start <= other.span.start < max(stop, start + 1)
+        for other in mended.diagnostics
+    )
+    # A syntax error must go, and none may come.
+    most_errors = len(errors) - (diagnostic in errors)
+    return None if remains or len(parse(mended.source)[1]) > most_errors else fix
+
+
+def _read_help(document: Document, diagnostic: Diagnostic, span: Span) -> Fix | None:
+    code, advice = diagnostic.code, diagnostic.help or ""
+    if code in ("D004", "D012"):  # a forbidden character, or an unmatched bracket
+        return Fix("Remove it", span, "")
+    for token_fix in TOKEN_FIXES:
+        if advice == token_fix.help_text:
+            return _write(token_fix.replacement, span)
+    if match := re.fullmatch(OTHER_VALUE, advice):
+        # Only the value is underlined, and it may be that of another setting.
+        before = document.text[: span.start]
+        if name := re.search(rf"\b{match[2]}[ \t]*=?[ \t]*\Z", before):
+            return _write(match[1], Span(name.start(), span.stop))
+    phrases = (*SPELLINGS, REWRITING) if code in REWRITTEN_CODES else SPELLINGS
+    for phrase in phrases:
+        if match := re.fullmatch(phrase, advice):
+            return _write(match[1], _fit_span(document, span, match[1]))
+    return None
+
+
+def _write(text: str, span: Span) -> Fix:
+    return Fix(f"Write `{text}`", span, text)
+
+
+def _fit_span(document: Document, span: Span, new: str) -> Span:
+    """Returns what `new` replaces, which may be more or less than is underlined."""
+    old = document.text[span.start : span.stop]
+    if old == ",":  # of `20,000`
+        numbers = re.finditer(r"-?[\d_]+(?:,\d{3})+(?:\.\d+)?", document.text)
+        spans = (Span(*number.span()) for number in numbers)
+        return next((each for each in spans if each.contains(span.start)), span)
+    if new in QUANTITY_BY_UNIT and (amount := re.match(r"\S+[ \t]+", old)):
+        return Span(span.start + amount.end(), span.stop)
+    if new.endswith(")"):  # The suggested call has taken over the arguments.
+        stream, _ = prepare_tokens(lex(document.source), len(document.text))
+        for opener, closer in stream.closing_brackets.items():
+            is_call = stream.type_at(opener) == "LPAR"
+            if is_call and get_span(stream.tokens[opener - 1]) == span:
+                return span.to(get_span(stream.tokens[closer]))
+    return span
