@@ -192,3 +192,13 @@ def test_hospitals(reader: Reader) -> None:
     simulated, served = tables
     assert served == pytest.approx(simulated, rel=1e-9)
     assert "0.70 (0.61 to 0.80)" in (reader.folder / "study.html").read_text()
+
+
+def test_decision(reader: Reader) -> None:
+    reader.follow("decision", varying=r"at most|\(\d.* to \d")
+    apart, in_a_rack = (text for key, text in reader.printed.items() if "--to" in key)
+    [speed_up] = re.findall(rf"({NUMBER}) \([^(]*\) +faster", apart)
+    assert float(speed_up) > 100
+    assert (reader.folder / "offices.png").stat().st_size > 10_000
+    trials = re.findall(r"seed \d.*", in_a_rack)
+    assert trials and all(trial.endswith("(from the journal)") for trial in trials)
