@@ -4,13 +4,12 @@ First its process is killed, and then its link is cut. The model and the exchang
 those of `thin`, but a step sleeps and has short sequences. That site has a core to
 itself, as if it were another machine: it takes none from the others when it restarts,
 and leaves them none when it is lost. The machine's speed drifts, so the others' loss is
-counted against the undisturbed minutes on both sides of an absence.
+counted against the faster of the undisturbed minutes before and after an absence.
 """
 
 import os
 import time
 from pathlib import Path
-from statistics import fmean
 
 from benchmarks.federation.faults import PLUGIN
 from benchmarks.federation.study import Event, Study, open_study
@@ -77,7 +76,7 @@ def _measure_absence(study: Study, paces: list[float], is_cut: bool) -> bool:
     seconds = find_full_rounds()[0]["time"] - returned
     last = _wait_for_time(study, returned + max(seconds, MOST_RETURN_SECONDS))
     paces.append(_measure_pace(study))
-    pace, span = fmean(paces[-2:]), last["time"] - first["time"]
+    pace, span = min(paces[-2:]), last["time"] - first["time"]
     loss = count_lost_seconds(first, last) / span
     print(
         f"{'cut' if is_cut else 'killed'}: it has finished a round {seconds:.0f} s "
