@@ -195,13 +195,13 @@ def assert_status(call, run_dir, step):
     )
 
 
-def try_engine(call, runner):
+def try_engine(call, runner, steps=2):
     command, _ = COMMANDS[runner]
     ask(call, command)
-    assert_status(call, "run", 2)
-    _, notes = ask(call, f"{command} --set train.steps=4")
-    assert re.search(r"resuming from .*step 2", notes)
-    assert_status(call, "run", 4)
+    assert_status(call, "run", steps)
+    _, notes = ask(call, f"{command} --set train.steps={steps + 2}")
+    assert re.search(rf"resuming from .*step {steps}\b", notes)
+    assert_status(call, "run", steps + 2)
 
 
 def try_serve(call, monkeypatch):
@@ -246,8 +246,8 @@ def try_plan(call):
     """Trains nothing: it fills the codec, if there is one, and the mesh trains that."""
     FILE.write_text(FILE.read_text().replace("= none", "= auto"))
     report, _ = ask(call, f"{COMMANDS['plan'][0]} --engine mesh --write")
-    assert report["candidates"]
-    try_engine(call, "mesh")
+    # It also writes the steps that its choice needs for the same loss.
+    try_engine(call, "mesh", report["candidates"][0]["steps"] or 2)
 
 
 def try_sweep(call, need):
