@@ -67,7 +67,8 @@ def _measure_absence(study: Study, paces: list[float], is_cut: bool) -> bool:
     def find_full_rounds() -> list[Event]:
         time.sleep(1)  # Reading the events holds up this process's relays.
         later = (x for x in study.read_events("met") if x["time"] > returned)
-        return [x for x in later if len(x["places"]) == NUM_SITES]
+        # A site has no losses in a round that it sits out.
+        return [x for x in later if sum(map(bool, x["losses"])) == NUM_SITES]
 
     def count_lost_seconds(start: Event, end: Event) -> float:
         return end["time"] - start["time"] - pace * (end["step"] - start["step"])
@@ -79,7 +80,7 @@ def _measure_absence(study: Study, paces: list[float], is_cut: bool) -> bool:
     pace, span = min(paces[-2:]), last["time"] - first["time"]
     loss = count_lost_seconds(first, last) / span
     print(
-        f"{'cut' if is_cut else 'killed'}: it has finished a round {seconds:.0f} s "
+        f"{'cut' if is_cut else 'killed'}: it has trained a round {seconds:.0f} s "
         f"after its minute (at most {MOST_RETURN_SECONDS}); {_describe_load()}\n"
         f"  the others lose {loss:.1%} of {span:.0f} s (under {MOST_LOSS:.0%}): "
         f"{count_lost_seconds(first, middle):.1f} s in that minute, and "

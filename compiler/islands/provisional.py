@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.contract import Tree
-from diamond.compiler.islands.island import Island, PendingStep
+from diamond.compiler.islands.island import Island, PendingStep, uses_outermost_axis
 from diamond.compiler.islands.split_jaxpr import UNKNOWN
 from diamond.compiler.plan.plan import find_starting_exchanges
 from diamond.compiler.step.bound_exchanges import BoundExchange
@@ -25,6 +25,12 @@ class ProvisionalStates:
         self._island, self._plan = island, island.context.plan
         axis = self._plan.axes[0].name
         self._exchanges = [b for b in island.context.exchanges if b.wire.axis == axis]
+
+    def is_delayed(self, step: int) -> bool:
+        """Returns whether `step` sends, and only what later steps will apply."""
+        sent = self._select_sent(step)
+        is_free = not uses_outermost_axis(self._plan, due=frozenset())
+        return is_free and bool(sent) and all(bound.exchange.delay for bound in sent)
 
     def count_free_steps(self, step: int, limit: int) -> int:
         """Counts the steps after `step` whose gradients do not need its collectives.

@@ -111,7 +111,7 @@ class Expectations:
 
 def check_finite(header: Mapping[str, Any], arrays: Sequence[Array]) -> None:
     """Raises `ValueError` if a checked message has a NaN or an infinity."""
-    numbers = [header.get("loss", 0.0), *header.get("sums", {}).values()]
+    numbers = [header.get("loss") or 0.0, *header.get("sums", {}).values()]
     is_bounded = all(abs(number) <= MAX_NUMBER for number in numbers)
     if not (is_bounded and all(np.isfinite(array).all() for array in arrays)):
         raise ValueError(NOT_FINITE)
@@ -156,6 +156,8 @@ class RoundExpectations:
         """Returns the message with which a site ends its round."""
         layouts = self._study.replica_layouts if instruction.sends_replica else []
         fields = {"loss": _is_float}
+        if instruction.catches_up:  # It may sit its first round out.
+            fields["loss"] = lambda value: value is None or _is_float(value)
         if self._study.session.regime.may_converge:
             fields[CONVERGED] = lambda value: type(value) is bool
         return Expected("done", fields, layouts)

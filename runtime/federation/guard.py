@@ -91,7 +91,8 @@ class GuardedLink:
             self._awaited, self._has_sent_replica = "train", bool(message.arrays)
             # The loss of a single step would stand on fewer examples than an exchange.
             header = dict(message.header)
-            header["loss"] = fmean(header.pop("losses"))
+            losses = header.pop("losses")
+            header["loss"] = fmean(losses) if losses else None
             message = Message(header, message.arrays)
         self._link.send(message)
 

@@ -319,7 +319,8 @@ class SiteTransport:
                     return
             case "done":
                 site.has_trained = True
-                losses = [header["loss"]] * len(site.instruction.shard_ids)
+                ids = () if header["loss"] is None else site.instruction.shard_ids
+                losses = [header["loss"]] * len(ids)
                 message = Message({**header, "losses": losses}, message.arrays)
         self._deliveries.append((member, message))
 

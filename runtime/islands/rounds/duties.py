@@ -29,6 +29,10 @@ from diamond.runtime.islands.rounds.state_transfer import (
 class Duties(Protocol):
     """A member's access to data and checkpoints."""
 
+    @property
+    def trial_batch(self) -> Batch:
+        """A batch for steps whose result is not used."""
+
     def announce(self) -> Message:
         """Returns the READY message, with which a member asks for a rank."""
 
@@ -66,6 +70,11 @@ class SharedDuties:
         self._axis = program.scheme.mesh[0].name
         key = jax.random.key(program.scheme.train.seed)
         job.store.allow_non_finite_of(program.init(key))
+
+    @property
+    def trial_batch(self) -> Batch:
+        """The first batch shard."""
+        return self._job.read_shard(0)
 
     def announce(self) -> Message:
         """Asks for any rank."""

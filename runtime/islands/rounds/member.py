@@ -135,6 +135,9 @@ class RoundMember:
         engine = wrap_engine(self._session, _RoundEngine(self._backend, self._step))
         metrics = self._take_lead(instruction)
         ids = instruction.shard_ids
+        if instruction.catches_up and self._ahead.is_round_behind(instruction):
+            self._sit_out(len(ids))
+            ids = ()
         with Prefetcher(
             lambda i: self._duties.read_shard(ids[i]), len(metrics), len(ids)
         ) as batches:
@@ -157,6 +160,14 @@ class RoundMember:
         self._link.send(Message(header, replica))
         self._ahead.end_round(self._state, self._instruction.group)
 
+    def _sit_out(self, num_steps: int) -> None:
+        """Takes steps without gradients, for which the others would have to wait."""
+        batch, rank = self._duties.trial_batch, self._instruction.rank
+        for _ in range(num_steps):
+            pending = self._island.begin_idle_step(self._state, batch, rank)
+            self._state = pending.state  # the old one may have been donated
+            self._finish_step(pending)
+
     def _read_losses(self, metrics: Sequence[Outputs]) -> list[float]:
         # A late member has joined a later round by now, so reread the instruction.
         start = self._instruction.step
@@ -164,6 +175,7 @@ class RoundMember:
 
     def _take_lead(self, instruction: Instruction) -> list[Outputs]:
         """Starts a round, and returns the metrics of its steps that were run ahead."""
+        # No delayed rule has a drift correction, so a lead has none to reset.
         if lead := self._ahead.start_round(instruction):
             self._state = lead.pending.state  # frees the state that was kept
             return [*lead.metrics, self._finish_step(lead.pending)]

@@ -85,8 +85,14 @@ class RunAhead:
             instruction, num_steps
         )
         self._forecast = self._predict(instruction)
-        # Newcomers make all members reset a part of their state.
-        return lead if self._is_predictable and not instruction.newcomers else None
+        return lead if self._is_predictable else None
+
+    def is_round_behind(self, instruction: Instruction) -> bool:
+        """Returns whether the others have already taken most steps of a round."""
+        step, num_steps = instruction.clock - 1, len(instruction.shard_ids)
+        if instruction.restores or not self._states.is_delayed(step):
+            return False
+        return 2 * self._states.count_free_steps(step, num_steps) > num_steps
 
     def start_exchange(self, pending: PendingStep) -> None:
         """Plans the steps to take during the collectives of a prepared step."""

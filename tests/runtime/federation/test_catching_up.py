@@ -1,11 +1,13 @@
 """A returning site derives the others' state from the means, or else gets it."""
 
+import json
 import threading
 from collections import defaultdict
 
 import numpy as np
 import pytest
 
+from diamond.compiler.islands.island import Island
 from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.federation import join
@@ -142,6 +144,32 @@ def test_a_site_that_was_cut_off_goes_on_from_its_memory(tmp_path, monkeypatch):
     absence = Absence(tmp_path, monkeypatch, THIN, cut=True)
     absence.study.train()
     absence.assert_caught_up(7, STREAMING_OWN)
+
+
+@pytest.mark.parametrize(
+    ("clauses", "sits_out"),
+    [(THIN, True), ("consistency = local(every = 2); compression = sign", False)],
+    ids=["delayed", "undelayed"],
+)
+def test_a_return_costs_the_others_no_step(tmp_path, monkeypatch, clauses, sits_out):
+    """Under a delay they are a round ahead, so the site sits that round out."""
+    absence = Absence(tmp_path, monkeypatch, clauses, cut=True)
+    begun, begin_step = defaultdict(list), Island.begin_step
+
+    def count(island, state, batch, rank):
+        begun[rank].append(int(state.step))
+        return begin_step(island, state, batch, rank)
+
+    monkeypatch.setattr(Island, "begin_step", count)
+    absence.study.train()
+    back = min(s for s, by_site in absence.states.items() if s > 6 and 2 in by_site)
+    assert [s for s in begun[0] if s >= back] == list(range(back, 16))
+    first = back + 2 * sits_out
+    assert [s for s in begun[2] if s >= back] == list(range(first, 16))
+    lines = (absence.study.run_dir / "events.jsonl").read_text().splitlines()
+    rounds = {x["step"]: x for x in map(json.loads, lines) if x["event"] == "met"}
+    assert list(map(len, rounds[back + 2]["losses"])) == [2, 2, 0 if sits_out else 2]
+    assert list(map(len, rounds[back + 4]["losses"])) == [2, 2, 2]
 
 
 def test_a_site_keeps_its_optimizer_and_its_policy(tmp_path, monkeypatch):
