@@ -4,7 +4,6 @@ The path comes from the user and may name anything, so reading must not block on
 or exhaust memory on a huge file.
 """
 
-import codecs
 import os
 import re
 import stat
@@ -62,11 +61,14 @@ def restore_encoding(path: str | os.PathLike[str], text: str) -> str:
     Raises:
         OSError: If the file cannot be read.
     """
-    contents = _read_bytes(os.fspath(path))
-    old = contents.decode("utf-8", "replace")
+    return copy_encoding(_read_bytes(os.fspath(path)).decode("utf-8", "replace"), text)
+
+
+def copy_encoding(old: str, text: str) -> str:
+    """Like `restore_encoding`, but takes the old text as it was stored."""
     if convert_line_ends(old) != old:
         text = re.sub(r"(?<!\r)\n", "\r", text)
-    return f"\ufeff{text}" if contents.startswith(codecs.BOM_UTF8) else text
+    return f"\ufeff{text}" if old.startswith("\ufeff") else text
 
 
 def convert_line_ends(text: str) -> str:

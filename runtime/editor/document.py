@@ -12,7 +12,7 @@ from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import ParsedSource, check_parsed, parse_with_overrides
 from diamond.dsl.syntax.formatter import format_text
-from diamond.dsl.syntax.source_file import convert_line_ends
+from diamond.dsl.syntax.source_file import convert_line_ends, copy_encoding
 
 # For each encoding of the protocol: Python's codec, and the bytes of a code unit.
 ENCODINGS = {
@@ -20,7 +20,6 @@ ENCODINGS = {
     "utf-16": ("utf-16-le", 2),
     "utf-32": ("utf-32-le", 4),
 }
-BYTE_ORDER_MARK = "\ufeff"
 
 
 @dataclass(frozen=True)
@@ -88,11 +87,9 @@ class Document:
         except SchemeError:
             return self.text
         # The line ends and the mark are settings of the editor.
-        if self.source.text != self.text:
-            text = text.replace("\n", "\r")
-        elif "\r\n" in self.text:
+        if "\r\n" in self.text:
             text = text.replace("\n", "\r\n")
-        return BYTE_ORDER_MARK * self.text.startswith(BYTE_ORDER_MARK) + text
+        return copy_encoding(self.text, text)
 
     def _count_units(self, text: str) -> int:
         codec, num_bytes = ENCODINGS[self.encoding]

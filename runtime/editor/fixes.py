@@ -8,11 +8,10 @@ it is offered.
 import re
 from dataclasses import replace
 
-from diamond.dsl.diagnostics.diagnostic import Diagnostic
+from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.records import record
 from diamond.dsl.syntax.lexer import lex, prepare_tokens
-from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.recovery import TOKEN_FIXES
 from diamond.dsl.syntax.tree_builder import get_span
 from diamond.dsl.vocabulary.units import QUANTITY_BY_UNIT
@@ -58,8 +57,8 @@ def find_fix(document: Document, diagnostic: Diagnostic) -> Fix | None:
         >>> find_fix(document, document.diagnostics[0]).apply(document.text)
         'train { steps = 9 }'
     """
-    file, errors = parse(document.source)
-    if file is None or diagnostic.span is None:
+    errors = _list_syntax_errors(document)
+    if errors is None or diagnostic.span is None:
         return None
     fix = _read_help(document, diagnostic, diagnostic.span)
     if fix is None or PLACEHOLDER.search(fix.text):
@@ -74,13 +73,24 @@ def find_fix(document: Document, diagnostic: Diagnostic) -> Fix | None:
     )
     # A syntax error must go, and none may come.
     most_errors = len(errors) - (diagnostic in errors)
-    return None if remains or len(parse(mended.source)[1]) > most_errors else fix
+    left = _list_syntax_errors(mended)
+    return None if remains or left is None or len(left) > most_errors else fix
+
+
+def _list_syntax_errors(document: Document) -> tuple[Diagnostic, ...] | None:
+    """Returns None if the text has no syntax tree at all."""
+    try:
+        return document.parsed.errors
+    except SchemeError:
+        return None
 
 
 def _read_help(document: Document, diagnostic: Diagnostic, span: Span) -> Fix | None:
     code, advice = diagnostic.code, diagnostic.help or ""
     if code in ("D004", "D012"):  # a forbidden character, or an unmatched bracket
-        return Fix("Remove it", span, "")
+        # A stray line end may be all that keeps a statement out of a comment.
+        is_gap = document.text[span.start : span.stop].isspace()
+        return None if is_gap else Fix("Remove it", span, "")
     for token_fix in TOKEN_FIXES:
         if advice == token_fix.help_text:
             return _write(token_fix.replacement, span)

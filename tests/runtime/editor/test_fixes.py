@@ -70,6 +70,9 @@ def test_a_fix_mends_the_text(text, wrong, right):
         "lett a = 1",
         # It has no text to write.
         "train { steps = 0 }",
+        # Without the stray line end, the comment would swallow the block.
+        "# long\rtrain { steps = 5 }\n\n",
+        "# long\u2028train { steps = 5 }",
         "{" * 99,
     ],
 )
