@@ -79,7 +79,9 @@ def _describe_option(option: click.Option) -> Cells:
     if choices := getattr(option.type, "choices", ()):
         meaning += f" Takes {', '.join(f'`{choice}`' for choice in choices)}."
     elif not option.is_flag:
-        name = f"{name[:-1]} {option.metavar or option.type.name.upper()}`"
+        # GitHub would end the cell at a bar, even in code.
+        value = re.sub(r" ?\| ?", "` or `", option.metavar or option.type.name.upper())
+        name = f"{name[:-1]} {value}`"
     default = f"`{option.default}`" if option.show_default else ""
     return name, meaning, "needed" if option.required else default
 

@@ -62,6 +62,14 @@ def test_every_public_option_is_in_the_section_of_its_command() -> None:
                     assert re.search(f"`{word}[` ]", section), (command, flag)
 
 
+def test_no_cell_of_a_table_has_a_bar() -> None:
+    """GitHub ends a cell at a bar even in code, where the site shows a backslash."""
+    for page in DOCS.rglob("*.md"):
+        rows = re.findall(r"^\|.*", page.read_text(encoding="utf-8"), re.MULTILINE)
+        codes = [code for row in rows for code in re.findall("`[^`]*`", row)]
+        assert [code for code in codes if "|" in code] == [], page
+
+
 def test_the_variables_are_those_of_the_source() -> None:
     files = [*Path("compiler").rglob("*.py"), *Path("runtime").rglob("*.py")]
     text = "".join(file.read_text(encoding="utf-8") for file in files)
@@ -89,7 +97,10 @@ def test_the_table_of_a_runs_files_has_those_of_the_layout() -> None:
     assert [name for name in names if f"`{name}" not in table] == []
 
 
-@pytest.mark.parametrize("name", ["algorithms", "markdown", "settings", "site"])
+@pytest.mark.parametrize(
+    "name",
+    [x.stem for x in sorted(DOCS.glob("generate/*.py")) if ">>>" in x.read_text()],
+)
 def test_the_examples_of_a_generator_hold(name: str) -> None:
     failed, tried = doctest.testmod(importlib.import_module(f"docs.generate.{name}"))
     assert tried and not failed
