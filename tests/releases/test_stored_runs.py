@@ -7,6 +7,7 @@ They are never written again.
 import dataclasses
 import json
 import shutil
+from importlib import metadata
 from pathlib import Path
 
 import numpy as np
@@ -25,7 +26,15 @@ STEP = Path("run/checkpoints/step-00000004")
 pytestmark = pytest.mark.filterwarnings("ignore:D18[01]")
 
 
-@pytest.fixture(params=RELEASES)
+# Until the version is raised, many other tests open what this release writes.
+@pytest.fixture(
+    params=[
+        pytest.param(x, marks=pytest.mark.slow)
+        if x == metadata.version("diamondc")
+        else x
+        for x in RELEASES
+    ]
+)
 def expected(request, copy_release):
     return copy_release(request.param)
 
@@ -43,7 +52,7 @@ def restore_params():
 
 
 def test_no_release_is_missing():
-    assert set(RELEASES) >= {"322861fb", "bfcea373"}
+    assert set(RELEASES) >= {"322861fb", "bfcea373", "0.2.0", "0.3.0"}
 
 
 def test_status(expected, call_json):
