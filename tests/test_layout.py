@@ -38,6 +38,7 @@ ROOMS = {
     "compiler": (
         "device_grid",
         "compat",
+        "compat_processes",
         "collector",
         "deprecated",
         "random_bits",

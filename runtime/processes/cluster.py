@@ -141,6 +141,6 @@ def _is_tpu_pod(environment: Mapping[str, str]) -> bool:
     )
     if "tpu" not in platforms or not has_runtime:
         return False
-    from diamond.compiler import compat  # imports JAX, which is slow
+    from diamond.compiler import compat_processes  # imports JAX, which is slow
 
-    return compat.count_tpu_hosts() > 1
+    return compat_processes.count_tpu_hosts() > 1

@@ -1,0 +1,93 @@
+"""Shims for the private JAX APIs by which processes find and reach each other.
+
+Like `compat.py`, this is a file to check when upgrading JAX, and it imports private
+modules inside the functions that need them.
+"""
+
+import os
+from typing import Any
+
+
+def count_tpu_hosts() -> int:
+    """Returns the number of hosts of the Cloud TPU pod that this is one of, or 0."""
+    from jax._src import clusters
+
+    # Neither asks the cloud's metadata server unless this machine has TPU chips.
+    for pod in (clusters.GkeTpuCluster, clusters.GceTpuCluster):
+        if pod.is_env_present():
+            return pod.get_process_count()
+    return 0
+
+
+def find_processes(
+    coordinator: str | None,
+    num_processes: int | None,
+    rank: int | None,
+    timeout_seconds: int,
+) -> tuple[str, int, int]:
+    """Auto-detects missing cluster settings as `jax.distributed.initialize` would.
+
+    Args:
+        coordinator: The coordinator's `host:port`, or None to detect it.
+        num_processes: Number of processes in the job, or None to detect it.
+        rank: Index of this process, or None to detect it.
+        timeout_seconds: Time limit for the detection.
+
+    Returns:
+        `(coordinator, num_processes, rank)` with every value filled in.
+
+    Raises:
+        ValueError: If a missing setting cannot be detected.
+    """
+    from jax._src import clusters
+
+    detect = clusters.ClusterEnv.auto_detect_unset_distributed_params
+    address = coordinator or os.environ.get("JAX_COORDINATOR_ADDRESS")
+    # The empty list skips detection of local device IDs, which are not needed here.
+    address, num_processes, rank, _ = detect(
+        address, num_processes, rank, [], None, timeout_seconds
+    )
+    if address is None or num_processes is None or rank is None:
+        raise ValueError("jax does not find them")
+    return address, num_processes, rank
+
+
+def get_coordination_client() -> Any:
+    """Returns the client of JAX's coordination service, which has a key-value store.
+
+    Raises:
+        RuntimeError: If `jax.distributed.initialize` has not been called.
+    """
+    from jax._src import distributed
+
+    if distributed.global_state.client is None:
+        raise RuntimeError("jax.distributed is not initialized")
+    return distributed.global_state.client
+
+
+def get_process_index_and_count() -> tuple[int, int]:
+    """Returns the process index and process count without initializing a backend."""
+    from jax._src import distributed
+
+    state = distributed.global_state
+    return state.process_id, state.num_processes
+
+
+def bind_cpu_collectives(ip: str) -> None:
+    """Binds the CPU backend's gloo collectives to one of this host's IP addresses.
+
+    By default gloo uses the address that the hostname resolves to. Call this after
+    `jax.distributed.initialize` and before the first use of a device.
+    """
+    from jax._src import xla_bridge
+    from jax._src.lib import _jax  # type: ignore[attr-defined]
+    from jax.extend import backend
+
+    def make_client() -> Any:
+        gloo = _jax.make_gloo_tcp_collectives(
+            distributed_client=get_coordination_client(), hostname=ip
+        )
+        return xla_bridge.make_cpu_client(collectives=gloo)
+
+    # JAX has no setting for the address, so replace its CPU client factory.
+    backend.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
