@@ -27,6 +27,9 @@ LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": Tru
 # Values in a step's arguments from which memory matters more than a few page faults.
 _LARGE_STATE = 2**24
 _COLLECTIVE = re.compile(r" (all-[a-z-]+|reduce-scatter|collective-[a-z-]+)\(")
+# Maps the bytes and the mesh axes of an all-gather to a function `(x, dim, is_tiled)`
+# that computes it, or to None for XLA's own.
+ReplaceGather = Callable[[int, tuple[str, ...]], Callable[..., jax.Array] | None]
 
 
 def make_mesh(
@@ -218,16 +221,42 @@ def get_compiler_options(mesh: Mesh | AbstractMesh | None = None) -> dict[str, A
 
 
 def compile_traced(
-    traced: jax.stages.Traced, mesh: Mesh | AbstractMesh
+    traced: jax.stages.Traced,
+    mesh: Mesh | AbstractMesh,
+    replace_gather: ReplaceGather | None = None,
 ) -> jax.stages.Compiled:
-    """Lowers and compiles a traced step with Diamond's compiler options."""
-    lowered: jax.stages.Lowered = traced.lower()
+    """Lowers and compiles a traced step with Diamond's compiler options.
+
+    With `replace_gather`, it may compute all-gathers in another way, on CPUs only.
+    """
+    lowered: jax.stages.Lowered = (
+        _lower_replacing(traced, replace_gather) if replace_gather else traced.lower()
+    )
     compiled = lowered.compile(compiler_options=get_compiler_options(mesh))
     is_large = sum(x.size for x in jax.tree.leaves(traced.in_avals)) > _LARGE_STATE
     # Return the compiler's scraps to the system: no large array fits between them.
     if is_large and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
         trim(0)  # Only glibc has it.
     return compiled
+
+
+def _lower_replacing(traced: jax.stages.Traced, replace_gather: ReplaceGather) -> Any:
+    from jax._src.interpreters import mlir
+    from jax._src.lax.parallel import _all_gather_lowering
+
+    def lower(context: Any, operand: Any, **params: Any) -> Any:
+        [aval] = context.avals_in
+        names = tuple(jax.tree.leaves(params["axis_name"]))
+        gather = replace_gather(aval.size * aval.dtype.itemsize, names)
+        if gather is None or params["axis_index_groups"] is not None:
+            return _all_gather_lowering(context, operand, **params)
+        dim, is_tiled = params["all_gather_dimension"], params["tiled"]
+        gather = functools.partial(gather, dim=dim, is_tiled=is_tiled)
+        return mlir.lower_fun(gather, multiple_results=False)(context, operand)
+
+    rules: Any = ((jax.lax.all_gather_p, lower),)
+    parameters = mlir.LoweringParameters(override_lowering_rules=rules)
+    return traced.lower(_private_parameters=parameters)
 
 
 def is_traced_for_cpu() -> bool:

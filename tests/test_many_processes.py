@@ -447,7 +447,7 @@ def test_the_program_of_two_processes_is_certified(tmp_path, monkeypatch):
     outputs = [process.communicate(timeout=120)[0] for process in pair]
     assert [process.returncode for process in pair] == [0, 0]
     # Several processes pack their sums, which shows in the memory.
-    monkeypatch.setattr("diamond.compiler.exchange.wire._uses_gloo", lambda: True)
+    monkeypatch.setattr("diamond.compiler.exchange.wire.uses_gloo", lambda: True)
     assert outputs[0] == outputs[1] == f"{session_of(scheme).certify()}\n"
 
 

@@ -91,9 +91,9 @@ def _print_times(axis: MeshAxis, sent_bytes: float) -> None:
         )
         mapped = jax.shard_map(collective, mesh=mesh, in_specs=spec, out_specs=spec)
         run = functools.partial(jax.jit(mapped), operand)
-        _time_once(run, peers, 0.0)
+        time_once(run, peers, 0.0)
         together, late = (
-            statistics.median(_time_once(run, peers, delay) for _ in range(REPEATS))
+            statistics.median(time_once(run, peers, delay) for _ in range(REPEATS))
             for delay in (0.0, 4 * axis.latency + 0.02)
         )
         predicted = estimate_message_seconds(message, axis, "gloo")
@@ -102,7 +102,7 @@ def _print_times(axis: MeshAxis, sent_bytes: float) -> None:
             print(f"{kind}: {times}, predicted {predicted:.2f} s", flush=True)
 
 
-def _time_once(run: Callable[[], jax.Array], peers: Peers, delay: float) -> float:
+def time_once(run: Callable[[], jax.Array], peers: Peers, delay: float) -> float:
     """Returns the time from the last host's start until all have their result."""
     peers.all_gather(None)
     start = max(peers.all_gather(time.monotonic())) + 0.5

@@ -155,7 +155,8 @@ def mesh_wire(
     )
 
 
-def _uses_gloo() -> bool:
+def uses_gloo() -> bool:
+    """Returns whether collectives run between the CPUs of several processes."""
     return jax.process_count() > 1 and is_traced_for_cpu()
 
 
@@ -165,7 +166,7 @@ def _sum_tree(tree: Any, axis: str) -> Any:
     XLA fuses the all-reduces of a tree, yet gloo runs one for each leaf, and each waits
     for its own round trips. Elsewhere, packing the leaves would only copy them.
     """
-    if not _uses_gloo():
+    if not uses_gloo():
         return jax.lax.psum(tree, axis)
     leaves, treedef = jax.tree.flatten(tree)
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):

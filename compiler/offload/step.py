@@ -145,6 +145,7 @@ class OffloadedLowering(Lowering):
             (frozen.omit(self.shardings), metrics),
             context.mesh,
             name_program(step, context.plan, due).__name__,
+            context.plan.axes,
         )
         by_layer = _group(self._labels.optimizer, turns.variables[0].optimizer)
         by_layer.pop(_SHARED, None)

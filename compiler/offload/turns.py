@@ -20,7 +20,9 @@ import numpy as np
 from jax.extend import core
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from diamond.compiler.compat import compile_traced, dce_jaxpr, inline_marked_calls
+from diamond.compiler.compat import dce_jaxpr, inline_marked_calls
+from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
+from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.step.state import add_dims, drop_dims
 
@@ -96,6 +98,7 @@ class Turns:
         shardings: Those of the results, as a tree prefix.
         mesh: The devices.
         name: Of the compiled programs.
+        axes: Those of the plan, if the function communicates over them.
 
     Attributes:
         jaxpr: The whole function.
@@ -110,9 +113,10 @@ class Turns:
         shardings: Tree,
         mesh: Mesh | AbstractMesh,
         name: str,
+        axes: Sequence[MeshAxis] = (),
     ) -> None:
         leaves, treedef = jax.tree.flatten(arguments)
-        self._mesh, self._name = mesh, name
+        self._mesh, self._name, self._axes = mesh, name, axes
         self._keys: dict[Hashable, int] = {}  # A number is faster to look up.
         self._executables: dict[int, jax.stages.Compiled] = {}
         closed, (results, stops) = _trace(function, arguments, shardings, mesh)
@@ -197,7 +201,9 @@ class Turns:
     def compile(self, turn: Turn) -> jax.stages.Compiled:
         """Returns the executable of a turn, compiling it on first use."""
         if turn.key not in self._executables:
-            self._executables[turn.key] = compile_traced(self.trace(turn), self._mesh)
+            self._executables[turn.key] = compile_with_direct_gathers(
+                self.trace(turn), self._mesh, self._axes
+            )
         return self._executables[turn.key]
 
     def __call__(self, *arguments: Tree) -> Tree:

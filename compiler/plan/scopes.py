@@ -21,6 +21,8 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.dsl.vocabulary.tables import term_name
 
 SCOPE = "diamond:"
+# Marks an all-to-all that stands for an all-gather: see `exchange/direct_gather.py`.
+DIRECT_GATHER = "direct_gather"
 StepFn = TypeVar("StepFn", bound=Callable[..., Any])
 _BRANCH_PREFIX = "turns:"
 _MAX_READABLE_CHARS = 60

@@ -6,7 +6,8 @@ for accelerators is taken to need T + hops * L.
 gloo, which joins CPUs over TCP, sends a buffer only after its receiver has announced
 that it is ready, so a hop takes 2 L. Where two hosts send to each other over one
 connection, the later one sends its data before its own announcement, which then waits
-behind that data. The two directions take turns, and T counts up to twice.
+behind that data. The two directions take turns, and T counts up to twice. That is why
+only a small all-gather is better sent to all at once than around gloo's ring.
 `benchmarks/prediction/collectives.py` times each kind.
 """
 
@@ -31,6 +32,27 @@ _TURN_SHARES = {"all-to-all": 0.75, "all-gather": 0.38, "collective-permute": 0.
 # A reduce-scatter among more than two halves its operand step by step, and then sends
 # each result to its owner. It took this multiple of T.
 _HALVING_RATIO = 2.1
+# The largest operand that is gathered directly over an unknown link. With four hosts,
+# the ring wins above about 1.4 times the bytes that the link carries in one latency.
+_SMALL_BYTES = 4096
+
+
+def is_gathered_directly(operand_bytes: int, axis: MeshAxis) -> bool:
+    """Whether gloo sends an all-gather to all members at once, not around a ring.
+
+    Example:
+        >>> axis = MeshAxis("host", 4, bandwidth=10e6, latency=0.03)
+        >>> is_gathered_directly(20_000, axis), is_gathered_directly(200_000, axis)
+        (True, False)
+    """
+    size, latency = axis.size, axis.latency
+    if size <= 2 or not operand_bytes:
+        return False
+    if not axis.bandwidth or not latency:
+        return operand_bytes <= _SMALL_BYTES
+    seconds = FRAME_RATIO * (size - 1) * operand_bytes * 8 / axis.bandwidth
+    ring_seconds = _pass_around_ring(seconds, 2 * (size - 1), latency)
+    return _take_turns(seconds, _TURN_SHARES["all-to-all"], latency) < ring_seconds
 
 
 def estimate_message_seconds(
@@ -60,13 +82,19 @@ def estimate_message_seconds(
         ratio = _HALVING_RATIO if size > 2 else 1.0
         return ratio * seconds + 2 * latency * math.log2(size)
     if message.kind == "all-gather" and size > 2:
+        if is_gathered_directly(message.operand_bytes, axis):
+            return _take_turns(seconds, _TURN_SHARES["all-to-all"], latency)
         return _pass_around_ring(seconds, 2 * (size - 1), latency)
     is_mutual = not message.pairs or any(
         (target, source) in message.pairs for source, target in message.pairs[:1]
     )
+    return _take_turns(seconds, _TURN_SHARES[message.kind] if is_mutual else 0, latency)
+
+
+def _take_turns(seconds: float, lost_share: float, latency: float) -> float:
+    """Returns the time of one hop whose bytes take `seconds`."""
     # A message shorter than the latency cannot make one host that much later.
-    lost = _TURN_SHARES[message.kind] * max(0.0, seconds - latency) if is_mutual else 0
-    return seconds + lost + 2 * latency
+    return seconds + lost_share * max(0.0, seconds - latency) + 2 * latency
 
 
 def _pass_around_ring(seconds: float, num_segments: int, latency: float) -> float:

@@ -16,6 +16,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.collector import pause_collector
 from diamond.compiler.compat import compile_traced, dce_jaxpr, get_compiler_options
+from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
 from diamond.compiler.parallelism.rows import ROUTES, make_routes_shape
@@ -282,8 +283,11 @@ class Executables:
         if due not in self._compiled_steps:
             with pause_collector():
                 traced = self.trace_step(due)
-                self._compiled_steps[due] = compile_traced(traced, self._mesh)
+                self._compiled_steps[due] = self._compile(traced, self._mesh)
         return self._compiled_steps[due]
+
+    def _compile(self, traced: jax.stages.Traced, mesh: Mesh) -> jax.stages.Compiled:
+        return compile_with_direct_gathers(traced, mesh, self._context.plan.axes)
 
     def trace_step(self, due: DueExchanges) -> jax.stages.Traced:
         """Traces a step on abstract arguments, without lowering it."""

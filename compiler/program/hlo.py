@@ -16,7 +16,11 @@ from fractions import Fraction
 from typing import NamedTuple
 
 from diamond.compiler.plan import Message, Pairs
-from diamond.compiler.plan.scopes import parse_branch_fractions, parse_innermost_scope
+from diamond.compiler.plan.scopes import (
+    DIRECT_GATHER,
+    parse_branch_fractions,
+    parse_innermost_scope,
+)
 from diamond.compiler.program import hlo_groups
 from diamond.compiler.program.hlo_module import Module, parse_arrays, parse_instruction
 from diamond.compiler.program.hlo_parts import Part, split_collective
@@ -270,6 +274,12 @@ def _parse_collective(line: str, axis_sizes: dict[str, int]) -> Collective | Non
         Message(match["kind"], dtype, elements, pairs=pairs)  # type: ignore[arg-type]
         for dtype, elements in _infer_operands(match, group_size)
     )
+    if match["kind"] == "all-to-all" and f"/{DIRECT_GATHER}/" in line:
+        # Each member gets a copy of the operand, so an all-gather sends the same bytes.
+        elements = sum(message.elements for message in messages)
+        messages = (
+            Message("all-gather", messages[0].dtype, -(-elements // group_size)),
+        )
     scope = parse_innermost_scope(line)
     return Collective(scope, axis_names, messages, line.strip(), anomalies=anomalies)
 

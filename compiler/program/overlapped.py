@@ -20,7 +20,6 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Compiled
 
-from diamond.compiler.compat import compile_traced
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -194,7 +193,7 @@ class OverlappedExecutables(Executables):
         partial, _ = gradient.out_info
         due_means = self._select_due_means(due, twin_state)
         args = *self.frozen.split_state(state), partial, due_means
-        update = compile_traced(
+        update = self._compile(
             self._step.make_update_part(due).trace(*args), self._mesh
         )
         _, sent = update.out_info
@@ -212,7 +211,7 @@ class OverlappedExecutables(Executables):
         key = frozenset((bound.exchange.name, pattern) for bound, pattern in active)
         if key not in self._compiled_gradients:
             traced = self._step.make_gradient_part(key).trace(state, self.batch)
-            self._compiled_gradients[key] = compile_traced(traced, self._mesh)
+            self._compiled_gradients[key] = self._compile(traced, self._mesh)
         return self._compiled_gradients[key]
 
     def _compile_mean(self, name: str, pattern: int, shapes: Tree) -> Compiled:
@@ -223,5 +222,5 @@ class OverlappedExecutables(Executables):
             mixer_state = self.arrays.mixers[self._step.exchanges[name].mixer_key]
             part = self._twin_step.make_mean_part(name, pattern)
             traced = part.trace(values, mixer_state, self._token)
-            self._compiled_means[key] = compile_traced(traced, self._twin_mesh)
+            self._compiled_means[key] = self._compile(traced, self._twin_mesh)
         return self._compiled_means[key]

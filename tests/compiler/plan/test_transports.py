@@ -18,6 +18,10 @@ RATE = 800 * 1547 / 1448
         (Message("all-reduce", "u8", 400), 4, 2 * (3 * 1.5 + 0.5)),
         (Message("all-reduce", "u8", 4000), 4, 60 + 4 * 0.5),
         (Message("all-gather", "u8", 0), 4, 6 * 0.5),
+        # Up to 73 bytes, one hop is faster than the ring, even if hosts take turns.
+        (Message("all-gather", "u8", 10), 4, 0.3 + 1),
+        (Message("all-gather", "u8", 70), 4, 2.1 + 0.75 * 1.6 + 1),
+        (Message("all-gather", "u8", 80), 4, 3 * (0.4 + 1) + 0.4),
         (Message("all-gather", "u8", 1000), 4, 30 + 1),
         (Message("all-gather", "u8", 1000), 2, 10 + 0.38 * 9.5 + 1),
         (Message("all-to-all", "u8", 40), 4, 0.3 + 1),

@@ -1,0 +1,85 @@
+"""Times an all-gather around gloo's ring and as Diamond compiles it. Needs root.
+
+    python -m benchmarks.small_gather --hosts 4 --bytes 1000 --latency 0.03
+
+The two take turns on network namespaces. A time lasts from the hosts' common start
+until all have the result.
+"""
+
+import argparse
+import contextlib
+import functools
+import statistics
+import sys
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from benchmarks import network
+from benchmarks.frontier.diamond_steps import join_hosts
+from benchmarks.frontier.paces import shape_links
+from benchmarks.prediction.collectives import make_collective, time_once
+from diamond.compiler.compat import compile_traced
+from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
+from diamond.compiler.plan import MeshAxis, Message
+from diamond.compiler.plan.transports import estimate_message_seconds
+
+REPEATS = 9
+
+
+def main() -> None:
+    """Starts itself on every host."""
+    parser = argparse.ArgumentParser("python -m benchmarks.small_gather")
+    parser.add_argument("--hosts", type=int, default=4)
+    parser.add_argument("--bytes", type=int, default=1000, help="from each host")
+    parser.add_argument("--rate", type=float, default=10e6, help="bits a second")
+    parser.add_argument("--latency", type=float, default=0.03, help="seconds one way")
+    parser.add_argument("--is-host", action="store_true", help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    axis = MeshAxis("host", arguments.hosts, False, arguments.rate, arguments.latency)
+    if arguments.is_host:
+        _print_times(axis, arguments.bytes)
+        return
+    command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--is-host"]
+    with contextlib.ExitStack() as stack:
+        net = stack.enter_context(network.opened(axis.size))
+        shape_links(net, f"{arguments.rate:f}bit")
+        for host in net.hosts:
+            stack.enter_context(network.relayed(host, network.Line(arguments.latency)))
+        if any(network.run_on(net, command)):
+            sys.exit("a host has failed; see above")
+
+
+def _print_times(axis: MeshAxis, num_bytes: int) -> None:
+    peers = join_hosts()
+    mesh, spec = Mesh(np.array(jax.devices()), ("host",)), PartitionSpec("host")
+    values = np.random.default_rng(peers.rank).integers(256, size=num_bytes)
+    operand = jax.make_array_from_process_local_data(
+        NamedSharding(mesh, spec), values.astype(np.uint8)
+    )
+    gather = make_collective("all-gather", axis.size)
+    mapped = jax.shard_map(gather, mesh=mesh, in_specs=spec, out_specs=spec)
+    traced = jax.jit(mapped).trace(operand)
+    programs = {
+        "ring": compile_traced(traced, mesh),
+        "Diamond": compile_with_direct_gathers(traced, mesh, [axis]),
+    }
+    runs = {name: functools.partial(run, operand) for name, run in programs.items()}
+    results = [np.asarray(run().addressable_data(0)) for run in runs.values()]
+    np.testing.assert_array_equal(*results)
+    times: dict[str, list[float]] = {name: [] for name in runs}
+    for _ in range(REPEATS):
+        for name, run in runs.items():
+            times[name].append(1e3 * time_once(run, peers, 0.0))
+    if peers.rank == 0:
+        for name, each in times.items():
+            spread = f"{min(each):.0f} to {max(each):.0f}"
+            print(f"{name}: median {statistics.median(each):.0f} ms, {spread}")
+        message = Message("all-gather", "u8", num_bytes)
+        predicted = 1e3 * estimate_message_seconds(message, axis, "gloo")
+        print(f"predicted: {predicted:.0f} ms", flush=True)
+
+
+if __name__ == "__main__":
+    main()

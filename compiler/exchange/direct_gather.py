@@ -1,0 +1,53 @@
+"""Compiles a step so that its small all-gathers between CPUs take one hop.
+
+gloo passes an all-gather around a ring, which costs N - 1 round trips. XLA's all-to-all
+posts all its sends and receives at once, so one whose rows are N copies of the operand
+delivers the same bytes after one. `plan/transports.py` says when that is faster.
+
+Only the lowering differs. A traced step has the same all-gathers wherever it runs, so
+plans, derivatives and islands know nothing of this.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import AbstractMesh, Mesh
+
+from diamond.compiler.compat import compile_traced, get_manual_device_kind
+from diamond.compiler.exchange.wire import uses_gloo
+from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan.scopes import DIRECT_GATHER
+from diamond.compiler.plan.transports import is_gathered_directly
+
+
+def compile_with_direct_gathers(
+    traced: jax.stages.Traced, mesh: Mesh | AbstractMesh, axes: Sequence[MeshAxis]
+) -> jax.stages.Compiled:
+    """Like `compile_traced`, for a program over the `axes` of a plan."""
+    is_on_cpus = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
+    if not is_on_cpus or not uses_gloo():
+        return compile_traced(traced, mesh)
+    by_names = {(axis.name,): axis for axis in axes}
+
+    def replace_gather(
+        num_bytes: int, names: tuple[str, ...]
+    ) -> Callable[..., jax.Array] | None:
+        axis = by_names.get(names)
+        # Outside a `shard_map` over all axes, XLA partitions the operand further.
+        if axis is None or get_manual_device_kind() is None:
+            return None
+        is_direct = is_gathered_directly(num_bytes, axis)
+        return partial(_gather, axis=axis) if is_direct else None
+
+    return compile_traced(traced, mesh, replace_gather)
+
+
+def _gather(x: jax.Array, axis: MeshAxis, dim: int, is_tiled: bool) -> jax.Array:
+    x = x if is_tiled else jnp.expand_dims(x, dim)
+    with jax.named_scope(DIRECT_GATHER):
+        copies = jnp.concatenate([x] * axis.size, dim)
+        gathered = jax.lax.all_to_all(copies, axis.name, dim, dim, tiled=True)
+    # XLA could fuse the joining of the rows into a sum over them, and round otherwise.
+    return jnp.asarray(jax.lax.optimization_barrier(gathered))
