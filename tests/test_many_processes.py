@@ -129,6 +129,7 @@ SCHEMES = {
     "across": ACROSS,
     "coded": CODED,
     "late": LATE,
+    "queued": with_preset("sparse_overlap").replace("every = 6", "every = 2"),
     **{name: with_preset(name) for name in PRESETS},
 }
 

@@ -63,6 +63,10 @@ QUICK = {
 }
 OTHERS = {
     "progress": (2, "consistency = local(every = 6, delay = 4, progress = keep)"),
+    "queued": (
+        2,
+        "consistency = local(every = 1, delay = 3, progress = keep, outer = nesterov)",
+    ),
     "tile_topk": (2, "compression = tile_topk(density = 0.2, tile = 8, decay = 0.9)"),
     "unsent": (
         2,

@@ -11,6 +11,7 @@ from diamond.compiler.cost.compute import find_slowdown
 from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.plan import Exchange, Plan
 from diamond.dsl.vocabulary import Local, Pipelined
+from diamond.dsl.vocabulary.traits import count_queued_rounds
 
 # The host copies each tensor to its twin and back. That takes about this share of the
 # time in which it starts a step.
@@ -43,16 +44,22 @@ def is_overlapped(
 def estimate_twin_seconds(plan: Plan, exchange: Exchange, machine: Machine) -> float:
     """Returns the host's time for twins, from one round to the next.
 
-    It copies the round's tensors, and starts each step as two programs.
+    It copies the round's tensors there and back, and the changes of the other queued
+    rounds there. It also starts each step as two programs.
     """
     rule = exchange.agreement.consistency
     num_steps = exchange.every / getattr(rule, "fragments", 1)
-    num_starts = len(exchange.leaves) * _COPY_SHARE + num_steps
+    num_copies = len(exchange.leaves) * (1 + (count_queued_rounds(rule) or 1)) / 2
+    num_starts = num_copies * _COPY_SHARE + num_steps
     return num_starts * machine.step_seconds * find_slowdown(plan, machine)
 
 
 def estimate_wait_seconds(
-    exchange: Exchange, round_seconds: float, step_seconds: float, update_seconds: float
+    exchange: Exchange,
+    round_seconds: float,
+    step_seconds: float,
+    update_seconds: float,
+    engine: Engine = "mesh",
 ) -> float:
     """Returns how long a device waits for each round of an overlapped exchange.
 
@@ -61,12 +68,15 @@ def estimate_wait_seconds(
         round_seconds: From the start of a round until its mean is there.
         step_seconds: A step if the mean is never late.
         update_seconds: The part of a step that needs the mean.
+        engine: Without twins, a member stops at the update that sends the next round.
     """
     rule = exchange.agreement.consistency
     if not isinstance(rule, Local):
         # A gradient is sent at every step, and before the update that waits.
         return max(0.0, round_seconds - step_seconds)
     gap = rule.every / rule.fragments  # steps from one round to the next
-    in_flight = math.ceil(rule.delay / gap)
-    late = round_seconds + update_seconds - rule.delay * step_seconds
+    delay = rule.delay if ENGINES[engine].needs_twins else min(rule.delay, gap)
+    in_flight = math.ceil(delay / gap)
+    late = round_seconds + update_seconds - delay * step_seconds
+    # Rounds queue on the link, so no delay hides one that is longer than the gap.
     return max(0.0, round_seconds - gap * step_seconds, late / in_flight)

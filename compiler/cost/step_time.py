@@ -93,7 +93,7 @@ def estimate_step_time(
     for axis in reversed(links):
         step = compute + sum(coding.values()) + sum(exposed.values())
         exposed[axis.name] += sum(
-            rate * estimate_wait_seconds(exchange, seconds, step, update)
+            rate * estimate_wait_seconds(exchange, seconds, step, update, engine)
             for exchange, rate, seconds in overlapped
             if exchange.agreement.axis == axis.name
         )

@@ -226,7 +226,7 @@ class Rule(NamedTuple):
         view: `(old_params, state) -> params` at which to evaluate the gradient. None
             means `old_params`.
         pending_means: Set if means are applied some steps after they are computed.
-        delay: Steps until a mean is applied, if that happens between exchanges.
+        delay: Steps until a mean is applied, if not `apply_mean` but the step does so.
         is_shared: Whether all members hold the same state (gradient rules only).
         optimizer_state: Whether an exchange keeps, averages or resets that state.
         correct_gradients: `(gradients, old_params, state) -> gradients`, called before
@@ -250,6 +250,11 @@ class Rule(NamedTuple):
     optimizer_state: OptimizerStatePolicy = "keep"
     correct_gradients: Callable[[Leaves, Leaves, State], Leaves] = _keep_values
     correct_params: Callable[[Leaves, State], Leaves] = _keep_values
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether what is pending are not means but their effects; see `queued.py`."""
+        return self.delay >= self.every
 
 
 class OuterMomentum(NamedTuple):

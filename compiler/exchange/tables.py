@@ -43,6 +43,7 @@ from diamond.compiler.exchange.consistency.local import (
     local,
 )
 from diamond.compiler.exchange.consistency.pipelined import pipelined
+from diamond.compiler.exchange.consistency.queued import queued
 from diamond.compiler.exchange.consistency.stale_synchronous import stale_synchronous
 from diamond.compiler.exchange.consistency.streaming import streaming
 from diamond.compiler.exchange.consistency.synchronous import synchronous
@@ -78,6 +79,7 @@ from diamond.dsl.vocabulary.tables import check_implementations
 from diamond.dsl.vocabulary.traits import (
     BLOCKWISE_CODECS,
     VECTOR_CODECS,
+    count_queued_rounds,
     get_exchange_period,
     is_streaming,
 )
@@ -141,6 +143,11 @@ def _make_local(
 ) -> Rule:
     """Builds plain local SGD, or Streaming DiLoCo if any streaming option is set."""
     outer = _look_up(OUTERS, config.outer)(config.outer, context)
+    if count_queued_rounds(config):
+        rule = streaming(
+            every=config.every, outer=outer, merge=config.merge, unsent=config.unsent
+        )
+        return queued(rule=rule, delay=config.delay)
     if is_streaming(config):
         return streaming(
             every=config.every,

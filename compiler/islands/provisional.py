@@ -2,9 +2,9 @@
 
 Under `local(delay = d)` or `pipelined`, the collectives of a step affect only what the
 exchange stores: the pending mean in its rule's state, and the residuals of its mixer.
-No step reads those before the exchange is due again. The *provisional state* is the
-state after the step, with the old values in their place. Steps taken from it become
-exact once the true values are filled in.
+No step reads those before that mean is applied or the next is sent. The *provisional
+state* is the state after the step, with the old values in their place. Steps taken from
+it become exact once the true values are filled in.
 """
 
 import jax
@@ -37,7 +37,8 @@ class ProvisionalStates:
 
         All but the last of these steps can be finished too. The count ends at `limit`.
         """
-        sent = [bound.exchange for bound in self._select_sent(step)]
+        # Until a queued rule sends again, it applies only earlier rounds.
+        sent = [b.exchange for b in self._select_sent(step) if not b.rule.is_queued]
         for count, later in enumerate(range(step + 1, step + 1 + limit)):
             # The start of a phase rewrites the states of rules and mixers.
             if find_starting_exchanges(self._plan, later):
@@ -58,6 +59,11 @@ class ProvisionalStates:
         before = pending.state
         step = int(before.step)
         arrays = self._fill(pending.update.call.outputs, before.arrays, step)
+        for bound in self._select_sent(step):
+            if bound.rule.is_queued:  # The earlier rounds move up in the queue.
+                old = arrays.rules[bound.rule_key]
+                changes = *old.changes[1:], old.changes[0]
+                arrays.rules[bound.rule_key] = old._replace(changes=changes)
         if any(leaf is UNKNOWN for leaf in jax.tree.leaves(arrays)):
             return None
         return State(np.asarray(step + 1, np.int32), *arrays)

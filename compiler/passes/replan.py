@@ -15,6 +15,7 @@ from diamond.compiler.plan import Plan
 from diamond.dsl.legality.parallelism.rows import find_row_exchanges
 from diamond.dsl.vocabulary import Local, ParameterServer, Replicas, Rows, Scheme
 from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.traits import count_queued_rounds
 
 
 def make_layout_key(scheme: Scheme) -> Hashable:
@@ -38,7 +39,8 @@ def _drop_timing(block: Replicas) -> Hashable:
     rule = block.consistency
     if not isinstance(rule, Local):
         return block
-    settings = vars(rule) | {"every": None, "delay": rule.delay > 0}
+    delay = rule.delay > 0, count_queued_rounds(rule)
+    settings = vars(rule) | {"every": None, "delay": delay}
     return tuple((vars(block) | {"consistency": tuple(settings.items())}).items())
 
 

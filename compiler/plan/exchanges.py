@@ -107,7 +107,8 @@ class Exchange:
 
         Returns:
             The pattern index if a round is due, `APPLY_PENDING` or `CORRECT_DRIFT` if
-            there is only local work, and None if the exchange is idle.
+            there is only local work, and None if the exchange is idle. If `every`
+            divides `delay`, a round also applies an earlier one.
         """
         agreement = self.agreement
         if step < agreement.start:

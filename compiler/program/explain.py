@@ -43,7 +43,7 @@ from diamond.dsl.diagnostics.wording import (
     format_table,
 )
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary.traits import list_periods
+from diamond.dsl.vocabulary.traits import count_queued_rounds, list_periods
 
 # Descriptions of per-step traffic, keyed by the last component of its scope name.
 _TRAFFIC_PURPOSES = {
@@ -264,6 +264,8 @@ def _format_timing(exchange: Exchange) -> str:
         text = f"every {', '.join(map(str, shorter))} or {longest} steps"
     if exchange.delay:
         text += f", applied {exchange.delay} steps later"
+    if (num_rounds := count_queued_rounds(exchange.agreement.consistency)) > 1:
+        text += f", up to {num_rounds} in flight"
     start, stop = exchange.agreement.start, exchange.agreement.stop
     if stop is not None:
         text += f", steps {start} to {stop - 1}"

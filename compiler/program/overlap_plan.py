@@ -20,6 +20,7 @@ from diamond.compiler.step.bound_exchanges import (
     make_rule_key,
 )
 from diamond.dsl.vocabulary import Local, Pipelined, Scheme, list_phases
+from diamond.dsl.vocabulary.traits import count_queued_rounds
 
 
 def has_delayed_means(scheme: Scheme) -> bool:
@@ -104,6 +105,7 @@ def list_twin_memory(plan: Plan) -> list[MemoryItem]:
         # `pipelined` starts a mean at every step, so `delay` of them are in flight.
         if isinstance(agreement.consistency, Pipelined):
             num_elements *= agreement.consistency.delay
+        num_elements *= count_queued_rounds(agreement.consistency) or 1
         max_elements[rule_key] = max(num_elements, max_elements.get(rule_key, 0))
     value_bytes = count_value_bytes(plan)
     num_bytes = 2 * sum(max_elements.values()) * value_bytes  # Inputs and means.

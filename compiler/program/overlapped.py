@@ -8,12 +8,13 @@ array that blocks only the executable that reads it.
 
 Each exchange consists of a mixer, which computes the mean, and a rule, which applies
 it. Mixer state is stored on the twins, and pending means are part of the rule state.
+The rest of a queued rule's state is on the twins too, because that rule runs there.
 `due` is the set of `(exchange name, pattern index)` pairs scheduled at a step.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import jax
 import numpy as np
@@ -30,11 +31,14 @@ from diamond.compiler.step.member_step import select_exchanges
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Task
 
+_State = TypeVar("_State", State, StateArrays)
+
 
 class _TwinState(NamedTuple):
-    """The results of the twins: mixer states, and each rule's means, oldest first."""
+    """The states of mixers and queued rules, and each rule's means, oldest first."""
 
     mixers: dict[str, Tree]
+    rules: dict[str, Tree]
     queues: dict[str, tuple[Leaves, ...]]
 
 
@@ -56,6 +60,7 @@ class OverlappedExecutables(Executables):
             for bound in exchanges.values()
             if bound.rule.pending_means is not None
         }
+        self._queued = {b.rule_key for b in exchanges.values() if b.rule.is_queued}
         self._compiled_parts: dict[DueExchanges, tuple[Compiled, ...]] = {}
         self._compiled_gradients: dict[DueExchanges, Compiled] = {}
         self._compiled_means: dict[tuple[str, int], Compiled] = {}
@@ -66,31 +71,30 @@ class OverlappedExecutables(Executables):
 
     def init(self, key: jax.Array) -> StateArrays:
         """Initializes the training state, with overlapped mixers on the twins."""
-        return self._move_mixers(super().init(key), self._twin_mesh)
+        return self._move_state(super().init(key), self._twin_mesh)
 
     def start_agreements(
         self, arrays: StateArrays, exchanges: frozenset[str]
     ) -> StateArrays:
         """Resets the state of the named exchanges as their schedule phase begins."""
-        arrays = self._move_mixers(arrays, self._mesh)
+        arrays = self._move_state(arrays, self._mesh)
         arrays = super().start_agreements(arrays, exchanges)
-        return self._move_mixers(arrays, self._twin_mesh)
+        return self._move_state(arrays, self._twin_mesh)
 
     def copy_member(self, state: State, source: int, targets: Sequence[int]) -> State:
         """Copies a member, with what its twins hold."""
-        mixers = self._move_mixers(state.arrays, self._mesh).mixers
-        state = super().copy_member(state._replace(mixers=mixers), source, targets)
-        mixers = self._move_mixers(state.arrays, self._twin_mesh).mixers
-        return state._replace(mixers=mixers)
+        state = self._move_state(state, self._mesh)
+        state = super().copy_member(state, source, targets)
+        return self._move_state(state, self._twin_mesh)
 
     def run(
         self, due: DueExchanges, arrays: StateArrays, batch: Batch
     ) -> tuple[StateArrays, Metrics]:
         """Runs one step without waiting for the means it starts. Donates `arrays`."""
         if self._step.must_run_unsplit(due):
-            arrays = self._move_mixers(arrays, self._mesh)
+            arrays = self._move_state(arrays, self._mesh)
             arrays, metrics = super().run(due, arrays, batch)
-            return self._move_mixers(arrays, self._twin_mesh), metrics
+            return self._move_state(arrays, self._twin_mesh), metrics
 
         run_gradient, run_update, *_ = self.compile_step_parts(due)
         # An executable waits for all of its arguments, so twin results are detached.
@@ -108,7 +112,7 @@ class OverlappedExecutables(Executables):
             twin_state = self._start_mean(twin_state, name, pattern, sent[name])
 
         # Restore the tree that a program without overlap has.
-        rules = dict(state.rules)
+        rules = state.rules | twin_state.rules
         for key, pending_means in self._pending_means.items():
             rules[key] = pending_means.attach(twin_state.queues[key], rules[key])
         mixers = state.mixers | twin_state.mixers
@@ -129,10 +133,7 @@ class OverlappedExecutables(Executables):
     @cached_property
     def arrays(self) -> StateArrays:
         """The training state as `ShapeDtypeStruct`s, sharded over both meshes."""
-        arrays = self._single_mesh_arrays
-        mixers = {key: arrays.mixers[key] for key in self._step.mixer_specs}
-        mixers = add_shardings(mixers, self._step.mixer_specs, self._twin_mesh)
-        return arrays._replace(mixers=arrays.mixers | mixers)
+        return self._move_state(self._single_mesh_arrays, self._twin_mesh, _describe_on)
 
     def _start_mean(
         self, state: _TwinState, name: str, pattern: int, values: Leaves
@@ -140,15 +141,31 @@ class OverlappedExecutables(Executables):
         """Dispatches a mean on the twins, and queues its future result."""
         bound = self._step.exchanges[name]
         values = self._transfer(values, self._twin_mesh)
-        mean, mixer_state, self._token = self._compiled_means[name, pattern](
-            values, state.mixers[bound.mixer_key], self._token
+        states = self._select_states(state, name, self._transfer)
+        run_mean = self._compiled_means[name, pattern]
+        mean, (mixer_state, rule_state), self._token = run_mean(
+            values, states, self._token
         )
         # A queue has a fixed length: the new mean displaces the oldest.
         queue = (*state.queues[bound.rule_key][1:], self._transfer(mean, self._mesh))
+        rules = {bound.rule_key: rule_state} if bound.rule.is_queued else {}
         return _TwinState(
             state.mixers | {bound.mixer_key: mixer_state},
+            state.rules | rules,
             state.queues | {bound.rule_key: queue},
         )
+
+    def _select_states(
+        self, state: _TwinState, name: str, place: Callable[[Tree, Mesh], Tree]
+    ) -> tuple[Tree, Tree]:
+        """Returns the `states` of a mean part. `place` puts arrays on a mesh."""
+        bound = self._step.exchanges[name]
+        key, mixer_state = bound.rule_key, state.mixers[bound.mixer_key]
+        if not bound.rule.is_queued:
+            return mixer_state, None
+        # The oldest entry has been applied, so it need not be copied.
+        queue = [], *place(state.queues[key][1:], self._twin_mesh)
+        return mixer_state, self._pending_means[key].attach(queue, state.rules[key])
 
     def _detach_twin_state(self, arrays: StateArrays) -> tuple[StateArrays, _TwinState]:
         """Separates the twins' mixer states and the pending means from a state."""
@@ -157,8 +174,10 @@ class OverlappedExecutables(Executables):
             queues[key], rules[key] = pending_means.detach(rules[key])
         mixers = dict(arrays.mixers)
         twin_mixers = {key: mixers.pop(key) for key in self._step.mixer_specs}
+        twin_rules = {key: rules[key] for key in self._queued}
+        rules |= dict.fromkeys(twin_rules, ())
         arrays = arrays._replace(rules=rules, mixers=mixers)
-        return arrays, _TwinState(twin_mixers, queues)
+        return arrays, _TwinState(twin_mixers, twin_rules, queues)
 
     def _select_due_means(self, due: DueExchanges, state: _TwinState) -> Means:
         """Returns the oldest mean of each exchange that applies one at this step."""
@@ -166,10 +185,20 @@ class OverlappedExecutables(Executables):
         names = self._step.select_applied(due)
         return {name: state.queues[exchanges[name].rule_key][0] for name in names}
 
-    def _move_mixers(self, arrays: StateArrays, target: Mesh) -> StateArrays:
-        """Returns the state with the twins' mixer state copied to `target`."""
-        mixers = {key: arrays.mixers[key] for key in self._step.mixer_specs}
-        return arrays._replace(mixers=arrays.mixers | self._transfer(mixers, target))
+    def _move_state(
+        self,
+        state: _State,
+        target: Mesh,
+        place: Callable[[Tree, Mesh], Tree] | None = None,
+    ) -> _State:
+        """Returns the state with what the twins keep on `target`, by default copied."""
+        place = place or self._transfer
+        mixers = place({k: state.mixers[k] for k in self._step.mixer_specs}, target)
+        rules = dict(state.rules)
+        for key in self._queued:
+            queue, rest = self._pending_means[key].detach(rules[key])
+            rules[key] = self._pending_means[key].attach(queue, place(rest, target))
+        return state._replace(rules=rules, mixers=state.mixers | mixers)
 
     def _transfer(self, tree: Tree, target: Mesh) -> Tree:
         """Copies arrays from the other mesh to `target`, keeping their specs."""
@@ -219,8 +248,14 @@ class OverlappedExecutables(Executables):
         key = name, pattern
         if key not in self._compiled_means:
             values = add_shardings(shapes, self._step.device_spec, self._twin_mesh)
-            mixer_state = self.arrays.mixers[self._step.exchanges[name].mixer_key]
+            _, twin_state = self._detach_twin_state(self.arrays)
+            states = self._select_states(twin_state, name, _describe_on)
             part = self._twin_step.make_mean_part(name, pattern)
-            traced = part.trace(values, mixer_state, self._token)
+            traced = part.trace(values, states, self._token)
             self._compiled_means[key] = self._compile(traced, self._twin_mesh)
         return self._compiled_means[key]
+
+
+def _describe_on(shapes: Tree, mesh: Mesh) -> Tree:
+    """Returns sharded `ShapeDtypeStruct`s with the same specs on another mesh."""
+    return add_shardings(shapes, jax.tree.map(lambda x: x.sharding.spec, shapes), mesh)

@@ -80,13 +80,14 @@ class SplitStep(NamedTuple):
 
     def select_applied(self, due: DueExchanges) -> list[str]:
         """Returns the overlapped exchanges that apply their oldest mean."""
-        # A rule with a `delay` applies means in separate `APPLY_PENDING` steps. Other
-        # rules apply the oldest mean whenever they start a new one.
+        # A `delay` that ends between two rounds has its own `APPLY_PENDING` steps.
+        # Other rules apply the oldest mean whenever they start a new one.
+        rules = {name: bound.rule for name, bound in self.exchanges.items()}
         return sorted(
             name
             for name, pattern in due
-            if name in self.exchanges
-            and (pattern == APPLY_PENDING or not self.exchanges[name].rule.delay)
+            if name in rules
+            and (pattern == APPLY_PENDING or rules[name].delay % rules[name].every == 0)
         )
 
     def make_gradient_part(self, due: DueExchanges) -> Wrapped:
@@ -168,27 +169,40 @@ class SplitStep(NamedTuple):
         return context.jit_step(run, due, out_specs, donate_argnums=0)
 
     def make_mean_part(self, name: str, pattern: int) -> Wrapped:
-        """Builds `(contribution, mixer state, token) -> (mean, mixer state, token)`.
+        """Builds `(contribution, states, token) -> (mean, states, token)`.
+
+        `states` are the mixer's and the rule's. The latter is None unless the rule is
+        queued. Such a rule needs the earlier means in order to send, so all of it runs
+        here: it gets the parameters, and returns their change in place of the mean.
 
         The token is a per-device counter that makes each mean part depend on the
         previous one. Without it, XLA could run two at once in a single-device process,
         and gloo would mix up their messages.
         """
         bound = self.exchanges[name]
-        spec = self.mixer_specs[bound.mixer_key]
+        rule, spec = bound.rule, self.mixer_specs[bound.mixer_key]
         mean_spec = self._get_mean_spec(name)
 
         def body(
-            contribution: Leaves, state: Tree, token: jax.Array
-        ) -> tuple[Leaves, Tree, jax.Array]:
+            contribution: Leaves, states: tuple[Tree, Tree], token: jax.Array
+        ) -> tuple[Leaves, tuple[Tree, Tree], jax.Array]:
             leaves = drop_dims(contribution, len(self.device_spec))
-            state = drop_dims(state, len(spec))
+            state = drop_dims(states[0], len(spec))
+            queued = drop_dims(states[1], len(mean_spec))
             with bound.named_scope():
-                mean, state = bound.mixer.mean(leaves, state, pattern)
-            return add_dims(mean, len(mean_spec)), add_dims(state, len(spec)), token + 1
+                if rule.is_queued:
+                    assert rule.pending_means is not None
+                    sent = rule.contribute(leaves, leaves, queued)
+                    mean, state = bound.mixer.mean(sent, state, pattern)
+                    _, queued = rule.apply_mean(leaves, mean, leaves, queued)
+                    (*_, mean), queued = rule.pending_means.detach(queued)
+                else:
+                    mean, state = bound.mixer.mean(leaves, state, pattern)
+            mean, queued = add_dims((mean, queued), len(mean_spec))
+            return mean, (add_dims(state, len(spec)), queued), token + 1
 
-        in_specs = (self.device_spec, spec, self.device_spec)
-        out_specs = (mean_spec, spec, self.device_spec)
+        in_specs = (self.device_spec, (spec, mean_spec), self.device_spec)
+        out_specs = (mean_spec, (spec, mean_spec), self.device_spec)
         run = self.context.shard_map(body, in_specs, out_specs)
         return self.context.jit_step(run, frozenset([(name, pattern)]), out_specs)
 
@@ -280,6 +294,8 @@ class SplitStep(NamedTuple):
             assert mean is not None
             return pending.apply_oldest(values, mean, state)
 
+        if rule.is_queued:  # The twins have its state, and need the parameters.
+            rule = rule._replace(contribute=lambda values, *_: values)
         # The host manages the real queue. The rule sees only the mean that is due.
         stub_pending = pending._replace(
             detach=lambda state: (() if mean is None else (mean,), state),

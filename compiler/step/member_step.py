@@ -275,19 +275,19 @@ def _run_exchange(
     bound: BoundExchange,
     pattern: int,
 ) -> tuple[StateArrays, Leaves]:
-    """Computes and applies a mean, or applies one that is pending from earlier."""
+    """Applies a mean that is pending from earlier, or computes one, or does both."""
     rule, rule_state = bound.rule, state.rules[bound.rule_key]
     mixer, mixer_state = bound.mixer, state.mixers[bound.mixer_key]
     selected = bound.get_leaves(leaves)
     old_params = bound.get_leaves(old_leaves)
-    if pattern == APPLY_PENDING:
+    if pattern == APPLY_PENDING or (rule.is_queued and rule.delay % rule.every == 0):
         pending = rule.pending_means
         assert pending is not None
-        (oldest, *newer), rule_state = pending.detach(rule_state)
-        selected, rule_state = pending.apply_oldest(selected, oldest, rule_state)
+        means, rule_state = pending.detach(rule_state)
+        selected, rule_state = pending.apply_oldest(selected, means[0], rule_state)
         # The state's structure is fixed, so the used mean stays as a placeholder.
-        rule_state = pending.attach((*newer, oldest), rule_state)
-    else:
+        rule_state = pending.attach(means, rule_state)
+    if pattern != APPLY_PENDING:
         contribution = rule.contribute(selected, old_params, rule_state)
         mean, mixer_state = mixer.mean(contribution, mixer_state, pattern)
         selected, rule_state = rule.apply_mean(selected, mean, old_params, rule_state)

@@ -19,6 +19,9 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.dsl.vocabulary.traits import STREAMING_ARGUMENTS, find_streaming_argument
 
+# Each round in flight takes a copy of the parameters.
+MAX_QUEUED_ROUNDS = 16
+
 
 def check_arguments(scheme: Scheme) -> Iterator[Finding]:
     """Rejects conflicting arguments in any term of any `replicas` block."""
@@ -128,15 +131,22 @@ def _check_local(local: Local, path: SchemePath) -> Iterator[Finding]:
         )
     elif local.delay > compute_max_delay(local):
         # The limit assumes evenly spaced fragments, so it is only checked in that case.
-        deadline = "by the time" if num_fragments > 1 else "before"
+        reason = "each mean must arrive before the next one is sent"
+        way_out = "lower `delay`, or raise `every`"
+        if num_fragments > 1:
+            reason = reason.replace("before", "by the time")
+        elif local.progress == "keep":
+            reason = f"at most {MAX_QUEUED_ROUNDS} rounds can be in flight"
+        else:
+            reason += ", or its merge would overwrite the steps that the next carries"
+            way_out = f"set `progress = keep`, {way_out}"
         yield Finding(
             "D058",
             f"`delay = {local.delay}` is too long for exchanges every "
-            f"{every // num_fragments} steps: each mean must arrive {deadline} the "
-            f"next one is sent",
+            f"{every // num_fragments} steps: {reason}",
             (*path, "delay"),
             expected=f"at most {compute_max_delay(local)}",
-            help="lower `delay`, or raise `every`",
+            help=way_out,
             labels=(period_label,),
         )
 
@@ -145,14 +155,17 @@ def compute_max_delay(local: Local) -> int:
     """Returns the largest legal `delay`, in steps, given `every` and `fragments`.
 
     With several fragments, one mean may arrive in the step that sends the next
-    fragment. A single fragment must be merged strictly before it is sent again.
+    fragment. A single fragment must be merged strictly before it is sent again, unless
+    `progress = keep` lets its rounds queue.
 
     Example:
         >>> compute_max_delay(Local(8)), compute_max_delay(Local(8, fragments=2))
         (7, 4)
     """
     interval = local.every // local.fragments
-    return interval if local.fragments > 1 else interval - 1
+    if local.fragments > 1:
+        return interval
+    return MAX_QUEUED_ROUNDS * interval if local.progress == "keep" else interval - 1
 
 
 def check_deprecated_values(scheme: Scheme) -> Iterator[Finding]:

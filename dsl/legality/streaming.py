@@ -82,10 +82,8 @@ def _warn_unaligned_end(phase: ClausePhase, local: Local, num_steps: int) -> Fin
     """Warns that a run of `num_steps` steps ends between the arrivals of two means."""
     interval = local.every // local.fragments
     num_sent, steps_since_send = divmod(num_steps - phase.start, interval)
-    aligned_end = num_steps - steps_since_send + local.delay
+    aligned_end = num_steps - (steps_since_send - local.delay) % interval
     if steps_since_send < local.delay:
-        # The last mean is still in flight, so align with the one before it.
-        aligned_end -= interval
         fragment = (
             f"fragment {(num_sent - 1) % local.fragments + 1} of {local.fragments}"
         )

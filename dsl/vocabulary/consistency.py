@@ -255,7 +255,8 @@ class Local(Consistency):
         cites=_CITE_STREAMING_DILOCO,
     )
     delay: int = arg(
-        "steps between sending a fragment and merging the result",
+        "steps between sending a fragment and merging the result; with "
+        "`progress = keep` and one fragment, up to 16 times `every`",
         default=0,
         unit="steps",
         minimum=0,

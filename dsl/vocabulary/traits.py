@@ -88,6 +88,18 @@ def find_streaming_argument(consistency: object) -> str | None:
     return next((name for name in is_set if is_set[name]), None)
 
 
+def count_queued_rounds(consistency: object) -> int:
+    """Counts the rounds in flight if `local` has a `delay` of a period or more.
+
+    Example:
+        >>> [count_queued_rounds(Local(4, delay=delay)) for delay in (3, 4, 5)]
+        [0, 1, 2]
+    """
+    if not isinstance(consistency, Local) or consistency.delay < consistency.every:
+        return 0
+    return -(-consistency.delay // consistency.every)
+
+
 def get_exchange_period(centralization: object, consistency: object) -> int | None:
     """Returns the steps between parameter exchanges, or None if gradients are sent."""
     if isinstance(consistency, Consistency) and type(consistency) not in GRADIENT_RULES:

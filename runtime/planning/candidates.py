@@ -237,6 +237,12 @@ def _check_choice(plan: Plan, values: Values) -> None:
             raise InvalidSchemeError(
                 f"{plan.steps:,} steps have fewer than {MIN_ROUNDS} such rounds"
             )
+        rule = f"replicas.{exchange.agreement.axis}.consistency"
+        is_timed = f"{rule}.every" in values or f"{rule}.delay" in values
+        if is_timed and exchange.delay >= exchange.every:
+            raise InvalidSchemeError(
+                "the steps that a `delay` of `every` or more costs were never measured"
+            )
     axis = find_rows_axis(plan.axes)
     is_chosen = axis is not None and f"parallelism.{axis.name}" in values
     if is_chosen and plan.optimizer is not None and plan.optimizer.name == "adam":

@@ -144,6 +144,7 @@ class Table:
         whole = _blend(points, rule.every)
         added = whole.excess * rule.delay / rule.every
         doubts = max(waited.doubts, whole.doubts) + (rule.outer != Local(1).outer)
+        doubts += rule.delay >= rule.every  # No trial has queued rounds.
         return Estimate(waited.excess + added, doubts)
 
     def _estimate_waited(self, rule: Local) -> Estimate | None:

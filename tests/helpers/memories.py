@@ -22,6 +22,7 @@ from diamond.compiler.exchange.compression.topk import TopKState
 from diamond.compiler.exchange.consistency.elastic import ElasticState
 from diamond.compiler.exchange.consistency.local import LocalState
 from diamond.compiler.exchange.consistency.pipelined import PipelinedState
+from diamond.compiler.exchange.consistency.queued import QueuedState
 from diamond.compiler.exchange.consistency.stale_synchronous import (
     StaleSynchronousState,
 )
@@ -90,6 +91,11 @@ def _streaming(kept: Any, place: Place) -> StreamingState:
     moved = None if place.fresh.pending_mean is None else place.cut(kept.pending_mean)
     outer = _outer(place.fresh.outer, kept, place)
     return StreamingState(place.cut(kept.anchor), moved, outer)
+
+
+def _queued(kept: Any, place: Place) -> QueuedState:
+    ahead = _streaming(kept, place._replace(fresh=place.fresh.ahead))
+    return QueuedState(ahead, tuple(map(place.cut, kept.changes)))
 
 
 def _queue(kept: Any, place: Place) -> PipelinedState:
@@ -225,6 +231,7 @@ RULES: dict[type, Callable[[Any, Place], Any]] = {
     tuple: _nothing,
     LocalState: _local,
     StreamingState: _streaming,
+    QueuedState: _queued,
     CodedState: lambda kept, place: CodedState(np.uint32(place.clock)),
     PipelinedState: _queue,
     StaleSynchronousState: _pending,

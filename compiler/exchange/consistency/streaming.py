@@ -11,7 +11,8 @@ which is identical on all replicas even if their parameters x_i differ:
     or, with `progress = keep` and p_i the x_i at the time of sending:
                           x_i <- x_i + (1 - merge) (a - p_i)
 
-With a delay, communication can overlap with the steps before the mean is applied.
+With a delay, communication can overlap with the steps before the mean is applied. A
+delay of H or more gives [queued rounds](queued.md).
 
 With `unsent = keep`, this merge applies only where d is not 0, that is, to the
 parameters that some replica sent. Elsewhere x_i follows the outer step, if that has

@@ -19,6 +19,7 @@ from diamond.runtime.islands.rounds.protocol import Instruction
 from diamond.runtime.islands.rounds.state_transfer import (
     broadcast_to_members,
     cancel_kept_rounds,
+    cancel_queued_rounds,
     export_shared_state,
     import_replica,
     import_shared_state,
@@ -111,6 +112,7 @@ class SharedDuties:
             state = import_replica(state, mean, program.executables.frozen)
             state = cancel_kept_rounds(state, self._axis)
         if instruction.saves:
+            state = cancel_queued_rounds(state, program) if mean else state
             # This member's private state would be wrong for all other members.
             state = reset_private_state(state, self._axis)
             global_state = broadcast_to_members(state, program)

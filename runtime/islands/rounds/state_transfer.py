@@ -76,6 +76,28 @@ def cancel_kept_rounds(state: State, axis: str) -> State:
     return state._replace(rules=rules)
 
 
+def cancel_queued_rounds(state: State, program: Program) -> State:
+    """Makes a mean of the replicas the anchor of queued rounds, with none in flight.
+
+    No member has the changes that belong to the mean. It already holds the progress
+    that these rounds carry, which the anchor must not count as unsent.
+    """
+    names = frozenset(
+        exchange.name
+        for exchange in program.plan.exchanges
+        if exchange.delay >= exchange.every
+        and exchange.agreement.axis == program.plan.axes[0].name
+    )
+    if not names:
+        return state
+    # The start donates its arrays, and the member trains on with its own.
+    frozen = program.executables.frozen
+    arrays, base = frozen.split_state(state.arrays)
+    arrays = frozen.join_state(jax.device_put(arrays, may_alias=False), base)
+    started = program.executables.start_agreements(arrays, names)
+    return state._replace(rules=state.rules | started.rules)
+
+
 def find_private_names(state: State, axis: str) -> set[str]:
     """Returns the checkpoint names of the drift correction and the residuals."""
     # DGC's momentum also holds unsent gradients, so all its state is a residual.

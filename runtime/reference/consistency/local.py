@@ -17,6 +17,7 @@ from typing import NamedTuple
 import optax
 
 from diamond.dsl.vocabulary import AllReduce, Average, Local, NoCompression, Scaffold
+from diamond.dsl.vocabulary.traits import count_queued_rounds
 from diamond.runtime.reference import exchange, jax_ops
 from diamond.runtime.reference.consistency.outer import apply_outer_step
 from diamond.runtime.reference.state import ReferenceState
@@ -35,6 +36,8 @@ class LocalState(NamedTuple):
         pending_mean: Mean delta d that is still in flight. None without a `delay`.
         snapshot: x_i at the time d was sent. None unless `progress = keep`.
         drift: SCAFFOLD's per-step drift estimate. None without that correction.
+        changes: What the latest rounds add to x_i, oldest first. Empty unless the
+            `delay` is a period or more, and then there is no mean and no snapshot.
     """
 
     anchor: Vector
@@ -42,10 +45,13 @@ class LocalState(NamedTuple):
     pending_mean: Vector | None
     snapshot: Vector | None = None
     drift: Vector | None = None
+    changes: tuple[Vector, ...] = ()
 
 
 def init(rule: Local, params: Vector) -> LocalState:
     """Returns a state anchored at the flat `params`, with zero buffers."""
+    if num_rounds := count_queued_rounds(rule):
+        return LocalState(params, 0 * params, None, changes=(0 * params,) * num_rounds)
     return LocalState(
         anchor=params,
         momentum=0 * params,

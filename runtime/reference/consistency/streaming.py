@@ -16,6 +16,17 @@ member i, a the anchor (the result of the previous exchange), and A the `merge` 
 All members share the anchor, but their parameters generally differ. With P = 1, D = 0
 and A = 0, this is plain `local`.
 
+If D >= H, rounds queue. There is one fragment, and progress is kept. A round then moves
+the anchor at once, and holds back only the change c_i that it makes to a member:
+
+    on sending:     y_i  = x_i + the sum of the c_i that were sent and have not arrived
+                    d    = mean_i (a - y_i)
+                    a   <- outer_step(a, d)
+                    c_i  = (1 - A) (a - y_i)
+                    c_i  = (1 - A) (a - a_old)         instead, where d = 0, if
+                                                       unsent = keep
+    D steps later:  x_i <- x_i + c_i                   before that step sends
+
 References:
     Douillard et al., "Streaming DiLoCo with overlapping communication: towards a
     distributed free lunch", arXiv 2501.18512, 2025.
@@ -45,9 +56,14 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
         The state with new parameters, rule states and codec states.
     """
     agreement = axis.agreement_at(state.step)
-    fragments = assign_fragments(state.params[0], agreement.num_fragments)
     send_step = state.step - agreement.consistency.delay
     was_active = send_step >= agreement.rule_start
+    if agreement.consistency.delay >= agreement.consistency.every:
+        if was_active and agreement.is_due(send_step):
+            pairs = zip(state.flat_params, state.rule_states(axis), strict=True)
+            state = state.with_flat_params([x + old.changes[0] for x, old in pairs])
+        return _queue_round(axis, state) if agreement.is_due(state.step) else state
+    fragments = assign_fragments(state.params[0], agreement.num_fragments)
     for fragment_index, leaf_indices in enumerate(fragments):
         if not leaf_indices:  # The model has fewer layers than fragments.
             continue
@@ -58,6 +74,24 @@ def exchange_parameters(axis: ReplicaAxis, state: ReferenceState) -> ReferenceSt
         if was_active and agreement.is_due(send_step, fragment_index):
             state = _merge_fragment(axis, state, mask)
     return state
+
+
+def _queue_round(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
+    """Takes the outer step, and replaces the change that has arrived by a new one."""
+    rule, olds = axis.agreement_at(state.step).consistency, state.rule_states(axis)
+    pairs = zip(olds, state.flat_params, strict=True)
+    ys = [x + sum(old.changes[1:]) for old, x in pairs]
+    deltas = [old.anchor - y for old, y in zip(olds, ys, strict=True)]
+    mean_deltas, state = exchange.average_over(axis, state, deltas)
+    news = []
+    for old, y, d in zip(olds, ys, mean_deltas, strict=True):
+        anchor, momentum = apply_outer_step(
+            rule.outer, axis.size, old.anchor, old.momentum, d
+        )
+        start = np.where(d == 0, old.anchor, y) if rule.unsent == "keep" else y
+        changes = *old.changes[1:], (1 - rule.merge) * (anchor - start)
+        news.append(old._replace(anchor=anchor, momentum=momentum, changes=changes))
+    return state.with_rule_states(axis, news)
 
 
 def _send_fragment(

@@ -161,6 +161,19 @@ def test_the_wait_for_a_late_mean_at_a_step_of_one_second(rule, round_seconds, w
     assert estimate_wait_seconds(exchange, round_seconds, 1.0, 0.25) == approx(wait)
 
 
+@pytest.mark.parametrize(
+    ("delay", "round_seconds", "on_mesh", "on_actors"),
+    [(3, 4, 1.25, 1.25), (4, 4, 0.25, 0.25), (5, 4, 0, 0.25), (40, 6, 2, 2.25)],
+)
+def test_rounds_queue_on_a_link(delay, round_seconds, on_mesh, on_actors):
+    [exchange] = plan_of(words.Local(every=4, delay=delay, progress="keep")).exchanges
+    waits = [
+        estimate_wait_seconds(exchange, round_seconds, 1.0, 0.25, engine)
+        for engine in ("mesh", "actors")
+    ]
+    assert waits == approx([on_mesh, on_actors])
+
+
 def test_an_overlapped_step_takes_as_long_as_its_slowest_chain():
     step = estimate_step_time(plan_of(words.Pipelined()), CPU)
     assert step.seconds == approx(4 * FRAMES + 0.24)

@@ -54,6 +54,7 @@ CASES = {
     "pipeline": (f"{CLIP}; offload = optimizer", STAGES),
     "pipelined": (CLIP, _sites("consistency = pipelined")),
     "streaming": (ADAM, _local("outer = nesterov, fragments = 2")),
+    "queued": (ADAM, _local("outer = nesterov, delay = 3, progress = keep")),
     "proximal": (CLIP, _local("correction = proximal, state = average")),
     "lora at sharded sites": (
         f"{CLIP}; adapt = lora(rank = 2); average = ema",

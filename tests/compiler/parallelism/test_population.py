@@ -43,6 +43,7 @@ RATE, RATES = "train.optimizer.lr", [0.001, 0.02]
 MEMBERS = ("member", 2, Population(every=3))
 FEEDBACK = Int8(block=8, feedback=True)
 DILOCO = {"consistency": Local(every=2, outer=Nesterov()), "compression": FEEDBACK}
+QUEUED = Local(every=1, outer=Nesterov(), delay=2, progress="keep")
 DEEP = dataclasses.replace(TRANSFORMER, layers=2)
 NORMED = dataclasses.replace(MODEL, norm="batchnorm", dropout=0.2)
 NARROW = Call("adam", (("lr", 0.01), ("mu_dtype", "bfloat16")))
@@ -55,6 +56,7 @@ CASES: dict[str, tuple[tuple[tuple[str, int, Any], ...], dict[str, Any]]] = {
         (("site", 2, {"consistency": Pipelined(), "compression": FEEDBACK}),),
         {},
     ),
+    "queued": ((("site", 2, {"consistency": QUEUED}),), {}),
     "statistics": ((("site", 2, {}),), {"model": NORMED}),
     "zero": ((("site", 2, DILOCO), ("host", 2, Zero(2, FEEDBACK))), {"average": Ema()}),
     "tensor": ((("chip", 2, Tensor()),), {}),
@@ -82,7 +84,8 @@ def _build(*inner: Any, overlap: bool = False, **train: Any) -> Any:
 def test_training_copying_and_judging_follow_the_reference(case: str) -> None:
     inner, train = CASES[case]
     with jax.enable_x64(True):
-        program, engine, batch_at = _build(*inner, overlap=case == "overlap", **train)
+        overlap = case in ("overlap", "queued")
+        program, engine, batch_at = _build(*inner, overlap=overlap, **train)
         rows = program.certify().rows
         assert [row.exchange for row in rows if row.axis == "member"] == [
             "member.population, each copy"

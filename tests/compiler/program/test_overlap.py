@@ -46,6 +46,14 @@ OWN_MERGED = Local(
     every=4, outer=Nesterov(), fragments=2, delay=1, merge=0.5, unsent="keep"
 )
 LATER = Scheduled(((Synchronous(), 4), (Pipelined(1), None)))
+FULL = Local(every=2, outer=Nesterov(), delay=2, progress="keep", merge=0.25)
+QUEUED = Local(
+    every=2, outer=Nesterov(0.8, 0.5), delay=5, progress="keep", unsent="keep"
+)
+QUEUED_LATER = Scheduled(
+    ((Synchronous(), 3), (Local(every=1, delay=3, progress="keep"), None))
+)
+WARMED = Scheduled(((PLAIN, 6), (KEPT, None)))
 STEPS = 12
 
 
@@ -75,6 +83,9 @@ SCHEMES = {
     "one lands, one is sent": (("site", 4, IN_TURNS, KEPT),),
     "unsent kept": (("site", 4, OWN, SPARSE),),
     "unsent kept, with momentum": (("site", 2, OWN_MERGED, SPARSE),),
+    "a full link": (("site", 2, FULL, KEPT), ("host", 2, Pipelined(1), PLAIN)),
+    "queued": (("site", 4, QUEUED, SPARSE),),
+    "queued later": (("site", 2, QUEUED_LATER, WARMED),),
     "a later phase": (("host", 4, LATER, KEPT),),
 }
 
@@ -117,8 +128,35 @@ def test_steps_that_differ_only_after_the_gradient_share_its_executable() -> Non
 
 
 @pytest.mark.slow
-def test_states_of_both_kinds_are_the_same_arrays() -> None:
-    scheme = scheme_of(*SCHEMES["both"])
+def test_no_step_takes_a_queued_round_before_it_arrives(monkeypatch) -> None:
+    """An executable waits for all of its arguments."""
+    program = program_of(scheme_of(*SCHEMES["queued"]), overlap=True)
+    compile_parts = program.executables.compile_step_parts
+    taken = []
+
+    def watch(due):
+        def wrap(part):
+            return lambda *x: taken.extend(jax.tree.leaves(x)) or part(*x)
+
+        return tuple(map(wrap, compile_parts(due)))
+
+    monkeypatch.setattr(program.executables, "compile_step_parts", watch)
+    state, results = program.init(jax.random.key(0)), {}
+    for step in range(STEPS):
+        taken.clear()
+        state, _ = program.step(state, tiny_batch(step, examples_of(program.scheme)))
+        ids = set(map(id, taken))
+        awaited = [s for s, leaves in results.items() if ids & set(map(id, leaves))]
+        assert awaited == ([step - 5] if step - 5 in results else [])
+        if step % 2:
+            rule = state.rules["site.0"]
+            results[step] = jax.tree.leaves((rule.ahead, rule.changes[-1]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["both", "queued"])
+def test_states_of_both_kinds_are_the_same_arrays(name: str) -> None:
+    scheme = scheme_of(*SCHEMES[name])
     one, other = program_of(scheme), program_of(scheme, overlap=True)
     batch = tiny_batch(0, examples_of(scheme))
     state = one.init(jax.random.key(0))

@@ -75,6 +75,28 @@ def test_the_end_of_a_run_is_judged_as_the_plan_does_it(
             assert found == []
 
 
+@pytest.mark.parametrize(
+    ("rule", "reason", "limit"),
+    [
+        (Local(4, delay=4), "would overwrite the steps", 3),
+        (Local(4, delay=4, fragments=2, progress="keep"), "by the time the next", 2),
+        (Local(4, delay=65, progress="keep"), "at most 16 rounds", 64),
+    ],
+)
+def test_a_delay_that_cannot_queue_is_refused(rule, reason, limit) -> None:
+    finding = the("D058", streamed(rule, 0, 200))
+    assert reason in finding.message
+    assert finding.expected == f"at most {limit}"
+    assert not errors(streamed(replace(rule, delay=limit), 0, 200))
+
+
+def test_a_run_of_queued_rounds_should_end_as_one_arrives() -> None:
+    rule = Local(4, delay=9, progress="keep")
+    assert the("D063", streamed(rule, 0, 40)).expected == "`steps = 37` or `steps = 41`"
+    assert landed_at(exchanges_of(streamed(rule, 0, 41))[0], 41)[-2:] == [36, 40]
+    assert not list(check_legality(streamed(rule, 0, 41)))
+
+
 def the(code: str, scheme: Scheme) -> Finding:
     [finding] = [one for one in check_legality(scheme) if one.code == code]
     return finding

@@ -72,6 +72,7 @@ def over_site(clauses: str, host: int, chip: int = 1) -> str:
 
 SHARDED = {
     "nesterov": "consistency = local(every = 2, outer = nesterov)",
+    "queued": "consistency = local(every = 1, delay = 2, progress = keep)",
     "pipelined": "consistency = pipelined(delay = 2)",
     "topk": "compression = topk(density = 0.1, feedback = true)",
     "tile_topk": "compression = tile_topk(density = 0.2, tile = 8, decay = 0.9)",

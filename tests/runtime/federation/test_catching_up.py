@@ -102,6 +102,11 @@ LOCAL_OWN = (*OWN, "optimizer/")
 CASES = {
     "thin": (THIN, {"sites": 4}, STREAMING_OWN),
     "unsent": (f"{DELAYED}, unsent = keep); {SPARSE}", {}, STREAMING_OWN),
+    "queued": (
+        "consistency = local(every = 2, delay = 3, progress = keep, outer = nesterov)",
+        {},
+        (*STREAMING_OWN, "/changes/"),
+    ),
     "synchronous": ("compression = topk(density = 0.02)", {"sites": 4}, OWN),
     "random": (f"{NESTEROV}; compression = randomk(density = 0.1)", {}, LOCAL_OWN),
     "variables": (DILOCO, {"model": NOISY}, LOCAL_OWN),

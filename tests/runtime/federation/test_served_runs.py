@@ -121,6 +121,12 @@ def test_the_commands_serve_and_join_train_the_simulated_model(consortium, setti
         ("compression = topk(density = 0.2)", {}),
         (f"{STREAMING}; compression = tile_topk(density = 0.2)", {}),
         ("consistency = pipelined", {}),
+        pytest.param(
+            "consistency = local(every = 2, delay = 3, progress = keep, unsent = keep)"
+            "; compression = tile_topk(density = 0.2, feedback = false)",
+            {"sites": 3, "train": "evaluate = 8; checkpoint = 8"},
+            id="queued",
+        ),
         pytest.param("consistency = local(every = 4)", ROWS, id="rows-local"),
         pytest.param("centralization = allreduce(weights = examples)", ROWS, id="rows"),
         (DILOCO, {"train": "offload = optimizer; evaluate = 8; checkpoint = 8"}),

@@ -17,6 +17,7 @@ TRAIN = f"optimizer = {ADAM}; clip = 0.5; offload = optimizer"
 CLAUSES = {
     "gradients": "compression = int8(block = 8)",
     "delayed": "consistency = local(every = 4, outer = nesterov, delay = 2)",
+    "queued": "consistency = local(every = 2, delay = 3, progress = keep)",
     "averaged": "consistency = local(every = 2, state = average)",
     "reset": "consistency = local(every = 2, state = reset)",
 }

@@ -47,6 +47,20 @@ def test_a_round_in_flight_leaves_a_checkpoint_the_mean(tmp_path) -> None:
         np.testing.assert_allclose(after, before, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
+def test_a_checkpoint_of_the_mean_sends_no_queued_round_again(tmp_path) -> None:
+    rule = (
+        "consistency = local(every = 2, delay = 3, progress = keep, outer = nesterov)"
+    )
+    job = simulate(write_scheme(rule, mesh="mesh { site = 2 }"), tmp_path).job
+    state = job.store.checkpoints.restore(STEPS, job.session.program.abstract_state)
+    [bound] = bind_exchanges(job.session.plan)
+    params, saved = jax.tree.leaves(state.params), state.rules[bound.rule_key]
+    owed = bound.rule.contribute(params, params, saved)
+    assert not any(map(np.any, jax.tree.leaves((owed, saved.changes))))
+    assert any(map(np.any, saved.ahead.outer.momentum))
+
+
 def test_the_others_go_on_and_a_newcomer_takes_the_place(tmp_path) -> None:
     run = simulate(DILOCO, tmp_path, kill_at={0: 0.7})
     assert [event["place"] for event in run.select("joined")] == [0]

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.usefixtures("fp64")
 
 SIGNS = "compression = sign(block = 16)"
 STREAM = "consistency = local(every = 4, fragments = 2, delay = 2, progress = keep)"
+QUEUED = "consistency = local(every = 3, delay = 4, progress = keep)"
 QUORUM = "redundancy = quorum(members = 3, grace = 0.1 s)"
 KEPT = f"optimizer = {ADAM}; average = ema(decay = 0.9); evaluate = 5; checkpoint = 6"
 THIN = write_scheme(f"{STREAM}; {SIGNS}", train=KEPT)
@@ -35,6 +36,16 @@ SCHEMES = {
         "consistency = local(every = 3, delay = 2, progress = keep, unsent = keep)\n"
         "compression = tile_topk(density = 0.1, bits = 1, feedback = false)"
     ),
+    "queued": write_scheme(
+        "consistency = local(every = 3, delay = 4, progress = keep, unsent = keep)\n"
+        "compression = tile_topk(density = 0.1, bits = 1, feedback = false)",
+        train=KEPT,
+    ),
+    "full link": write_scheme(
+        "consistency = local(every = 2, delay = 4, progress = keep, outer = nesterov)",
+        mesh="mesh { site = 4; chip = 2 }\nparallelism { zero(stage = 2) over chip }",
+    ),
+    "queued quorum": write_scheme(f"{QUEUED}; {SIGNS}; {QUORUM}"),
     "pipelined": write_scheme(f"consistency = pipelined(delay = 2); {SIGNS}"),
     "phases": write_scheme(
         "consistency = pipelined for 4 steps, then local(every = 4, delay = 2)\n"
@@ -102,6 +113,14 @@ def test_steps_are_taken_between_a_contribution_and_its_results(
     run.assert_equal_to_mesh()
 
 
+@pytest.mark.slow
+def test_the_arrival_of_an_earlier_round_does_not_stop_a_member(tmp_path, acts) -> None:
+    run = simulate(write_scheme(QUEUED), tmp_path)
+    first = run.select("exchanged")[0]["clock"]
+    assert count_steps_during_exchanges(acts) == STEPS - 1 - first
+    run.assert_equal_to_mesh()
+
+
 def test_a_shard_that_fails_ahead_of_its_turn_is_read_again(
     tmp_path, monkeypatch
 ) -> None:
@@ -136,12 +155,12 @@ def test_steps_on_a_wrong_forecast_are_taken_again_but_not_for_long(
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEMES)
 def test_running_ahead_changes_no_result(tmp_path, acts, monkeypatch, name) -> None:
-    if name != "quorum":
+    if "quorum" not in name:
         simulate(SCHEMES[name], tmp_path / "calm").assert_equal_to_mesh()
         acts.clear()
     run = simulate(SCHEMES[name], tmp_path, kill_at={0: 1.1}, delays={3: 0.25})
     assert count_steps_during_exchanges(acts) > 0
-    assert any(event["late"] for event in run.select("met")) == (name == "quorum")
+    assert any(event["late"] for event in run.select("met")) == ("quorum" in name)
     assert_replayed_without_running_ahead(run, monkeypatch)
     run.assert_replayed()
 

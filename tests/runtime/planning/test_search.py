@@ -12,7 +12,7 @@ from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.tables import FAMILIES
 from diamond.runtime.planning import decisions
-from diamond.runtime.planning.candidates import Pricer
+from diamond.runtime.planning.candidates import Pricer, Rejection
 from diamond.runtime.planning.goals import Goal
 from diamond.runtime.planning.planner import search_file
 from diamond.runtime.planning.reasons import explain_loss, list_obvious
@@ -35,6 +35,7 @@ RULES = (
     "local(every = 8)",
     "local(every = 8, delay = 1, progress = keep)",
     "local(every = 4, delay = 3, progress = keep)",
+    "local(every = 2, delay = 3, progress = keep)",
     "local(every = 4, fragments = 2)",
     "local(every = 8, fragments = 2)",
     "local(every = 8, state = average)",
@@ -49,6 +50,15 @@ def test_derived_plans_equal_those_traced_anew():
         candidate = pricer.price({"replicas.site.consistency": rule})
         traced = open_session(candidate.scheme, Path(), engine=None).plan
         assert replace(candidate.plan, work=None) == traced, rule
+
+
+def test_a_chosen_delay_stays_below_its_period():
+    rule = "local(every = 4, delay = auto, progress = keep)"
+    text = MLP + f"replicas over site {{ consistency = {rule} }}\n"
+    pricer = Pricer(Source("a", text + "replicas over chip { }"), (), Path(), A100)
+    short, long = (pricer.price({"replicas.site.consistency.delay": x}) for x in "34")
+    assert not isinstance(short, Rejection)
+    assert "never measured" in str(long.error)
 
 
 def test_a_layout_is_the_fastest_that_fits(monkeypatch):
