@@ -89,6 +89,10 @@ def report_unknown_argument(
     """Reports an argument or a setting that its owner does not have."""
     name = argument.name
     help_text = did_you_mean(name.text, valid_names)
+    if name.text.lower() == "epochs" and "steps" in valid_names:
+        value = argument.value
+        count = shorten(str(value.value)) if isinstance(value, tree.Number) else "N"
+        help_text = f"write `steps = {count} epochs`"
     if help_text is None and owner.is_block:
         help_text = suggest_owner(name.text) or suggest_parallelism(argument)
     code = "D022" if owner.is_block else "D021"

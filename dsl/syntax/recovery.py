@@ -138,7 +138,7 @@ def respell_grouped_number(state: ErrorState) -> str | None:
         is_adjacent = token.end_pos == next_token.start_pos
         if not is_adjacent or next_token.type not in ("NUMBER", "COMMA"):
             break
-    match = re.fullmatch(r"(-?\d+(?:,\d{3})+(?:\.\d+)?),?", text)
+    match = re.fullmatch(r"(-?[1-9]\d*(?:,\d{3})+(?:\.\d+)?),?", text)
     return match[1].replace(",", "_") if match else None
 
 

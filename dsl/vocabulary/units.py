@@ -194,4 +194,6 @@ def respell_unit(unit: str) -> str:
         >>> [respell_unit(unit) for unit in ("Gbps", "Gb/s", "GB/s", "ms")]
         ['Gbit/s', 'Gbit/s', 'GB/s', 'ms']
     """
+    if unit.endswith("Bps"):  # A capital B is a byte.
+        return f"{unit[:-2]}/s"
     return UNIT_SYNONYMS.get(unit) or UNIT_SYNONYMS.get(unit.lower(), unit)

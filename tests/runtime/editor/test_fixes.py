@@ -26,6 +26,7 @@ MENDED = [
     ("vary { train.clip = %s }", "2 .. 1", "1 .. 2"),
     (LINK, "1Gbit/s", "1 Gbit/s"),
     (LINK, "1 Gbps", "1 Gbit/s"),
+    (LINK, "100 MBps", "100 MB/s"),
     (LINK, "1 Gbit/s, 30 msec", "1 Gbit/s, 30 ms"),
     (
         "let n = 2\n" + REPLICAS % "compression = none for %s, then int8",
@@ -68,6 +69,7 @@ def test_a_fix_mends_the_text(text, wrong, right):
         f"data arrays {{ file = '{'long' * 20}.npz' }}",
         # It is about another word than the underlined one.
         "lett a = 1",
+        "train { epochs = 3 }",
         # It has no text to write.
         "train { steps = 0 }",
         # Without the stray line end, the comment would swallow the block.
@@ -78,3 +80,7 @@ def test_a_fix_mends_the_text(text, wrong, right):
 )
 def test_no_fix_is_guessed(text):
     assert list_fixed(text) == []
+
+
+def test_a_decimal_comma_is_not_taken_for_thousands():
+    assert "train { clip = 0_500 }" not in list_fixed("train { clip = 0,500 }")
