@@ -242,8 +242,8 @@ def check_identity(
     Raises:
         SetupError: If the run is incompatible. Lists the differences and remedies.
     """
-    before = drop_layout(_read_strings(saved, "fields"))
-    after = drop_layout(_read_strings(current, "fields"))
+    old, new = _read_strings(saved, "fields"), _read_strings(current, "fields")
+    before, after = drop_layout(old), drop_layout(new)
     is_resized = find_resized_axis(saved, current) is not None
     if may_resize and is_resized:
         before[MESH_FIELD] = after[MESH_FIELD]
@@ -254,8 +254,10 @@ def check_identity(
             optimizer = parse_term("optimizer", before.get(OPTIMIZER_FIELD, ""))
             if format_term(optimizer, with_defaults=True) == current["optimizer"]:
                 before[OPTIMIZER_FIELD] = after[OPTIMIZER_FIELD]
-    differences = describe_differences(before, after)
     changed = _list_changed(before, after)
+    # An axis may be mere layout on one side only, so show the settings as written.
+    shown = ({k: x[k] for k in changed if k in x} for x in (before | old, after | new))
+    differences = describe_differences(*shown)
     if not changed or (may_change and not {"engine", "vary"} & {*changed}):
         return [line.strip() for line in differences]
 
@@ -263,7 +265,7 @@ def check_identity(
     title = "the checkpoint was saved with a different scheme:"
     remedies = [
         "resume with the original scheme",
-        current.get("way_out", "choose another output directory"),
+        current.get("way_out", "choose another output directory with --out"),
     ]
     if all(CONTENTS_KEY in name and name in after for name in changed):
         # The digest of a single file is named `<CONTENTS_KEY> of <file>`.

@@ -157,6 +157,16 @@ def test_the_difference_is_written_as_the_language_writes_it():
     assert "saved local(every = 5), now synchronous" in str(error.value)
 
 
+def test_an_axis_that_was_mere_layout_shows_only_what_changed():
+    saved, now = (
+        describe_run(changed(mesh=SCHEME.mesh[1:], replicas=(block,)), "mesh", DATA)
+        for block in (Replicas("host"), SCHEME.replicas[1])
+    )
+    assert check_identity(saved, now, may_change=True) == [
+        "replicas over host: compression: saved none, now int8"
+    ]
+
+
 def test_another_engine_and_other_data_are_refused():
     with pytest.raises(SetupError, match="engine: saved mesh, now reference"):
         held_against(describe_run(SCHEME, "reference", DATA))
@@ -171,7 +181,8 @@ def test_a_file_that_changed_is_named():
         check_identity(saved, describe_run(SCHEME, "mesh", after))
     head, _, tail = str(error.value).splitlines()
     assert head == "`y.npy` has changed since this run began:"
-    assert tail == "resume with the original data, or choose another output directory"
+    assert tail.startswith("resume with the original data, or choose another output")
+    assert tail.endswith("directory with --out")
 
 
 def test_other_versions_are_told():
