@@ -100,6 +100,7 @@ def _summarize(comparison: Comparison) -> dict[str, Any]:
         lines += _describe_misses(row, comparison.target)
     if not any(trial.is_reached for row in rows for trial in row.measures.trials):
         lines.append("no scheme reaches the target: ease it, or raise train.steps")
+    lines.append("hardware: the share of a step that is spent computing")
     lines += _describe_tuning(comparison)
     lines.append(
         f"in brackets: {CONFIDENCE * 100:.0f} % intervals over seeds"
@@ -112,7 +113,6 @@ def _summarize(comparison: Comparison) -> dict[str, Any]:
         "totals": _format_totals(rows),
         "ratios": _format_ratios(rows),
         "notes": [*lines, *_describe_estimates(rows)],
-        "chart": _describe_chart(comparison),
         "picture": _describe_picture(comparison, title),
         "scheme": "\n".join(schemes),
         "versions": read_versions(),
@@ -231,20 +231,6 @@ def _describe_picture(comparison: Comparison, title: str) -> dict[str, Any]:
         "target": comparison.target.value,
         "rows": rows,
     }
-
-
-def _describe_chart(comparison: Comparison) -> tuple[Any, str, Any]:
-    """Returns the times with their limits, which every format of a result has."""
-    bars, limits = {}, {}
-    for row in comparison.rows:
-        outcome, seconds = row.measures.outcome, row.measures.seconds
-        name = row.label if outcome == "reached" else f"{row.label} ({outcome})"
-        bars[name] = seconds.value if seconds else math.nan
-        if seconds and seconds.low is not None and seconds.high is not None:
-            limits[name] = seconds.low, seconds.high
-    if all(map(math.isnan, bars.values())):
-        bars = {}
-    return bars, f"estimated time to {_format_target(comparison.target)}", limits
 
 
 def _format_target(target: Target) -> str:

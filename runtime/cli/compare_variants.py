@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.diagnostics.wording import format_seconds, format_si
+from diamond.dsl.diagnostics.wording import format_seconds, format_si, shorten
 from diamond.dsl.vocabulary import AllReduce, Link, Scheme
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.scheme import load_scheme
@@ -104,11 +104,19 @@ def parse_link(text: str) -> Link:
     """Parses `--link` by embedding it in the `hardware` block of a dummy scheme."""
     from diamond.dsl.load import load_text
 
-    scheme, _ = load_text(
-        f"mesh {{ host = 2 }}\nreplicas over host {{ }}\n"
-        f"hardware {{\n  link host = {text}\n}}",
-        "--link",
-    )
+    try:
+        scheme, _ = load_text(
+            f"mesh {{ host = 2 }}\nreplicas over host {{ }}\n"
+            f"hardware {{\n  link host = {text}\n}}",
+            "--link",
+        )
+    except SchemeError as error:  # Its diagnostics would show the dummy.
+        first = error.diagnostics[0]
+        hint = f" ({first.help})" if "did you mean" in (first.help or "") else ""
+        raise InvalidSchemeError(
+            f"--link cannot read `{shorten(text)}`{hint}: write a bandwidth and "
+            'perhaps a latency, such as "50 Mbit/s, 20 ms"'
+        ) from error
     return scheme.hardware[0]
 
 

@@ -3,6 +3,7 @@
 The search is in `runtime.planning`. This module has the options, and writes the file.
 """
 
+import math
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -131,7 +132,7 @@ def plan(
     if failure := report.describe_failure(search, rows[0]):
         raise InvalidSchemeError(failure)
     if not search.decisions:
-        print_note(f"{file} has no `auto`, so there was nothing to choose")
+        print_note(f"{file} has no `auto` to fill in, as in `compression = auto`")
         return
     if write:
         overrides = _write_choice(source, overrides, rows[0])
@@ -221,7 +222,10 @@ def _iter_next_steps(
         usual = choose_engine(scheme, plan, search.pricer.machine)
         if search.goal.engine or engine != usual:
             words += ["--engine", engine]
-        yield "to check it against the plain scheme, by training both on this machine:"
+        yield (
+            "to check it, by training it and the plain scheme here to the loss of "
+            f"{math.ceil(row.steps / 2):,} synchronous steps:"
+        )
         yield f"  {shlex.join([*words, *shared])}"
     words = ["diamondc", "run", file]
     if engine == "actors":

@@ -1,5 +1,6 @@
 """Tables and sentences that fit a terminal, however long a user's names are."""
 
+import re
 import textwrap
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
@@ -9,12 +10,14 @@ from diamond.dsl.diagnostics.wording import format_table
 WIDTH = 100
 # Longer names of rows leave too little room to be repeated.
 MAX_NAME = 30
+# Stands for a space at which no line may end.
+GLUE = "\0"
 
 
 def wrap_lines(lines: Iterable[str]) -> list[str]:
     """Breaks each line that is too long between words, and indents its rest."""
     indents = ((x, " " * (len(x) - len(x.lstrip()) + 2)) for x in lines)
-    return [part for x, indent in indents for part in _wrap(x, WIDTH, indent)]
+    return [part for x, indent in indents for part in wrap_text(x, WIDTH, indent)]
 
 
 def fit_table(rows: Sequence[Sequence[str]], indent: str = "") -> list[str]:
@@ -44,13 +47,18 @@ def fit_table(rows: Sequence[Sequence[str]], indent: str = "") -> list[str]:
     widest = room - max(map(len, columns[0])) - 2
     lines = []
     for part in parts:
-        cells = ([_wrap(x, widest) for x in row] for row in zip(*part, strict=True))
+        cells = ([wrap_text(x, widest) for x in row] for row in zip(*part, strict=True))
         table = [line for row in cells for line in zip_longest(*row, fillvalue="")]
         lines += ["", *(indent + line for line in format_table(table))]
     return lines[1:]
 
 
-def _wrap(text: str, width: int, indent: str = "") -> list[str]:
+def wrap_text(text: str, width: int, indent: str = "") -> list[str]:
+    """Breaks a line between words, but not between a name and its value."""
     if len(text) <= width:
         return [text]
-    return textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False)
+    glued = re.sub(r" = |--engine ", lambda gap: gap[0].replace(" ", GLUE), text)
+    lines = textwrap.wrap(
+        glued, width, subsequent_indent=indent, break_on_hyphens=False
+    )
+    return [line.replace(GLUE, " ") for line in lines]

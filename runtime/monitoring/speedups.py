@@ -6,7 +6,6 @@ overlap although one scheme is faster with every seed.
 Import this module lazily, since matplotlib is an optional dependency.
 """
 
-import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from matplotlib.ticker import FuncFormatter, LogLocator
 
 from diamond.dsl.diagnostics.wording import format_seconds
 from diamond.runtime.comparison.intervals import CONFIDENCE, MARGIN
+from diamond.runtime.console.tables import wrap_text
 from diamond.runtime.monitoring.plot import COLOURS, LOG_SCALE_RATIO, open_figure
 
 GREY = "#888888"
@@ -38,7 +38,7 @@ def plot_speedups(picture: Mapping[str, Any], path: Path) -> None:
 
 
 def _fill(text: str, width: int) -> str:
-    return "\n".join(textwrap.fill(line, width) for line in text.splitlines())
+    return "\n".join(x for line in text.splitlines() for x in wrap_text(line, width))
 
 
 def _draw_curves(ax: Axes, picture: Mapping[str, Any]) -> None:

@@ -111,7 +111,7 @@ def estimate_penalty(scheme: Scheme) -> Penalty:
     # Members whose data differ drift apart faster, and never more slowly.
     partition = get_partition(scheme)
     skew = 0 if partition is None or isinstance(partition, Even) else 4
-    basis = "prior from " + ("a tiny transformer" if task == "text" else "a tiny MLP")
+    basis = f"from trials of a tiny {'transformer' if task == 'text' else 'MLP'}"
     if len(known) < len(parts):
         basis += ", leaving out what was never measured"
     elif doubts + skew >= 2:

@@ -153,7 +153,7 @@ def _format_figures(row: Row) -> list[str]:
         format_seconds(run.step.seconds),
         format_seconds(run.seconds),
         format_money(run.money or 0, price.currency) if price else "",
-        format_bytes(candidate.memory),
+        ("" if candidate.counts_coding else ">= ") + format_bytes(candidate.memory),
     ]
 
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from diamond.runtime.comparison.journal import open_result
 from diamond.runtime.failures import SetupError
-from diamond.runtime.monitoring.plot import plot_bars
 from diamond.runtime.monitoring.speedups import plot_speedups
 from diamond.runtime.reports.run import describe_origin
 from diamond.runtime.reports.sections import Report, Section
@@ -36,10 +35,7 @@ def report_comparison(journal: Path) -> Report:
     """Reports the latest comparison that ended with this journal."""
     with contextlib.suppress(TypeError, KeyError):
         result = open_result(journal, print).get(("result",))
-        bars, label, _ = result["chart"]
-        draw = partial(plot_bars, bars, label, "s") if bars else None
-        if "picture" in result:  # An older result has only the times.
-            draw = partial(plot_speedups, result["picture"])
+        draw = partial(plot_speedups, result["picture"])
         sections = [
             Section("Cost of reaching the target", result["totals"], draw=draw),
             Section("Efficiency", result["ratios"], result["notes"]),

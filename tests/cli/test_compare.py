@@ -119,5 +119,6 @@ def test_what_is_refused_is_left_out(call, scheme):
 def test_a_link_or_a_try_that_cannot_be_read(call, scheme):
     code, out, err = call("compare", scheme, "--link", "fast")
     assert (code, out) == (1, "")
-    assert "fast" in err
+    assert "fast" in err and "50 Mbit/s, 20 ms" in err
+    assert "host" not in err  # The scheme has no such axis.
     assert call("compare", scheme, "--try", "int8")[0] == 2

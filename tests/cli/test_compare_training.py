@@ -63,6 +63,7 @@ def test_schemes_are_trained_once_and_priced_for_any_link(call, file):
     )
     assert err.count("from the journal") == 6
     assert "device = a100; link site = 9 Gbit/s" in out
+    assert "hardware: the share of a step that is spent computing" in out
 
 
 @pytest.mark.slow

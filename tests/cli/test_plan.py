@@ -154,6 +154,27 @@ def test_the_printed_comparison_prices_the_first_and_the_plain_row(
         assert [(x["engine"], x["step_seconds"]) for x in rows] == planned
 
 
+@pytest.mark.slow
+def test_the_printed_comparison_names_its_own_target(call, file, monkeypatch):
+    monkeypatch.chdir(file.parent)
+    lengths = []
+
+    def train(_, course):
+        lengths.append(course.steps)
+        return Outcome("finished", [(1, 2.0), (10, 1.0)])
+
+    monkeypatch.setattr(trials, "run_trial", train)
+    _, _, err = call("plan", file, "--write")
+    call(*find_command(err, "compare"), "--seeds", 1)
+    assert f"to the loss of {lengths[0]} synchronous steps:" in err
+
+
+def test_memory_that_leaves_out_the_exchanges_is_a_lower_bound(call, file):
+    for goal, is_bound in (("time", True), ("memory", False)):
+        row = call("plan", file, "--for", goal)[1].splitlines()[2]
+        assert (">= " in row) == is_bound
+
+
 def test_rows_that_the_estimates_cannot_order_are_named(call, file, monkeypatch):
     exchanges = [("local(every = 32)", codec) for codec in ("none", "int8", "int4")]
     monkeypatch.setattr(decisions, "list_exchanges", lambda: exchanges)
@@ -304,6 +325,7 @@ def test_a_file_without_auto_is_priced(call, file, monkeypatch):
     file.write_text(FILE.replace("consistency = auto; compression = auto", ""))
     [row] = ask(call, file)["ranking"]
     assert row["penalty"] == EXACT._asdict()
+    assert "as in `compression = auto`" in call("plan", file)[2]
 
 
 def test_a_chart_replaces_only_a_chart(call, file, tmp_path):

@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.dsl.diagnostics.wording import format_table
-from diamond.runtime.console.tables import WIDTH, fit_table
+from diamond.runtime.console.tables import WIDTH, fit_table, wrap_lines
 
 
 def test_a_table_that_fits_stays_whole():
@@ -22,3 +22,10 @@ def test_each_part_names_its_rows(name, num_words):
     assert name in words
     keys = [part.splitlines()[1].split()[0] for part in "\n".join(lines).split("\n\n")]
     assert len(keys) > 1 and set(keys) == {"x" if name == "x" else "1"}
+
+
+@pytest.mark.parametrize("phrase", ["--engine actors", "unsent = keep"])
+def test_a_name_stays_on_the_line_of_its_value(phrase):
+    for room in range(len(phrase)):
+        start = "x" * (WIDTH - 1 - room)
+        assert wrap_lines([f"{start} {phrase}"]) == [start, f"  {phrase}"]
