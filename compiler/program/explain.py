@@ -72,7 +72,7 @@ def explain(plan: Plan, transport: Transport = "gloo") -> str:
     devices = format_count(plan.num_devices, "device")
     heading = (
         f"{plan.name}: {devices}, {plan.steps:,} steps "
-        f"of {plan.batch:,} examples, {plan.precision}"
+        f"of {plan.batch:,} example{'s' * (plan.batch != 1)}, {plan.precision}"
     )
     sections: dict[str, Sequence[str]] = {
         "mesh, outermost axis first": format_table(_tabulate_mesh(plan)),
@@ -135,7 +135,8 @@ def _describe_frozen(plan: Plan) -> list[str]:
             paths = _abbreviate_paths([t.path for t in group], excluded)
             num_elements = sum(tensor.elements for tensor in group)
             lines.append(f"{num_elements:,} of {plan.num_parameters:,} {description}")
-            lines.append(f"  {', '.join(paths)}")
+            rest = f" and {len(paths) - 8} more" if len(paths) > 8 else ""
+            lines.append(f"  {', '.join(paths[:8])}{rest}")
     return lines
 
 

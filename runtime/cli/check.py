@@ -38,7 +38,8 @@ def check(
 ) -> int:
     """Check schemes without running anything.
 
-    Reports every error in every file, with its location and a suggested fix.
+    Reports every error in every file, with its location and a suggested fix. It reads
+    no data, which `diamondc explain` does.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     with freeze_imports():
@@ -51,7 +52,7 @@ def check(
 
     policy = load_policy(policy_file)
     # Collect `(diagnostics, source)` per file. One bad file must not hide the others.
-    results = []
+    results, has_data_file = [], False
     for file in files:
         try:
             file_source = read_source(file)
@@ -62,6 +63,7 @@ def check(
         except SchemeError as error:
             results.append((error.diagnostics, error.source))
         else:
+            has_data_file |= any(getattr(scheme.data, x, "") for x in ("file", "files"))
             violations = find_policy_violations(scheme, source_map, policy)
             for find_missing in (check_imported_files, check_pretrained_files):
                 missing = find_missing(scheme, Path(file).parent)
@@ -78,4 +80,6 @@ def check(
         print_diagnostics(diagnostics, source)
     if exit_code == 0:
         click.echo(f"{format_count(len(files), 'scheme')} checked, no errors")
+        if has_data_file:
+            click.echo("the data was not read: `diamondc explain` does that")
     return exit_code

@@ -142,6 +142,7 @@ class ProgressLines(Progress):
 
     def _write_status(self) -> None:
         self.note(self._status.render())
+        self._status.metrics = []  # Beside a later step, they would look like its own.
         self._next_line_time = time.monotonic() + self._interval_seconds
 
     @contextlib.contextmanager

@@ -338,7 +338,9 @@ class Reception:
         missing = [s for s in range(self._num_sites) if s not in self._values[kind]]
         is_first = kind == self._questions[0].kind or self.record.saved
         if missing and kind not in self._answers and is_first:
-            self.note(f"waiting for site {self.label(*missing)}")
+            self.note(
+                f"waiting for site{'s' * (len(missing) > 1)} {self.label(*missing)}"
+            )
 
     def _answer_questions(self) -> None:
         following = [*self._questions[1:], EXPECT_READY]

@@ -137,10 +137,13 @@ def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
             yield
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
+        reason = re.sub(r"\bs\d+\b", "N", reason)  # The tracer's name for a size.
+        verb = "fails when traced"
         if "DataDependent" in type(error).__name__:
+            verb = "has no graph"
             reason = "it branches on a tensor's value or reads it: use `torch.where`"
         place = _find_place("".join(traceback.format_tb(error.__traceback__)))
-        raise ValueError(f"PyTorch code has no graph {place}: {reason}") from error
+        raise ValueError(f"PyTorch code {verb} {place}: {reason}") from error
     finally:
         logging.disable(level)
         for layer, mode in modes.items():

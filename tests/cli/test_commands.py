@@ -68,6 +68,8 @@ def test_a_script_is_not_parsed_as_a_scheme(call, tmp_path, command):
 def test_check_of_a_good_scheme(call, scheme):
     code, out, err = call("check", scheme)
     assert (code, out, err) == (0, "1 scheme checked, no errors\n", "")
+    scheme.write_text('data arrays { file = "missing.npz" }')
+    assert "the data was not read" in call("check", scheme)[1]
 
 
 def test_check_reports_every_file(call, scheme, tmp_path):

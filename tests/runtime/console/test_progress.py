@@ -67,6 +67,20 @@ def test_the_first_mean_is_told_from_the_losses_before_it(hands):
     ]
 
 
+def test_a_slow_step_does_not_repeat_the_figures_of_an_earlier_one(hands):
+    stream = io.StringIO()
+    lines = ProgressLines(stream, interval_seconds=5)
+    lines.start(10, 30)
+    lines.report_metrics(2.0, 10.0)
+    for step in (11, 12):
+        hands.now += 6
+        lines.advance(step)
+    assert stream.getvalue().splitlines() == [
+        "step 11/30  loss 2  10 examples/s",
+        "step 12/30",
+    ]
+
+
 def test_a_bar_shows_step_loss_throughput_and_time_left():
     stream = Terminal()
     bar = ProgressBar(stream)
