@@ -147,6 +147,10 @@ def _block(form: BlockForm) -> str:
         if not field.spec.is_identifier
     ]
     settings = [table(SETTINGS, rows)] if rows else []
+    if form.header == "term":
+        settings.append(
+            f"Its settings are those of its {format_link('kind', form.word)}."
+        )
     return "\n\n".join([f"### The `{form.word}` block", doc, *settings])
 
 
