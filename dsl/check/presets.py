@@ -29,6 +29,7 @@ PRESETS = {
     "demo": "the largest frequencies of the momentum, at every step",
     "muloco": "DiLoCo for Muon, in 2 bits",
     "sparse_overlap": "for thin links: the largest changes, always on their way",
+    "full_link": "for thin links: short rounds of the largest changes, without a pause",
 }
 
 

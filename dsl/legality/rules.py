@@ -127,6 +127,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     onebit.check_onebit_optimizer,
     training.check_gradient_clip,
     training.check_doubled_momentum,
+    training.check_overshoot,
     onebit.check_frozen_moment,
     phases.check_unreached_phases,
     phases.check_axis_nesting,
@@ -220,6 +221,7 @@ OPTIMIZER_RULES: tuple[Rule, ...] = (
     training.check_schedule_warmups,
     training.check_server_optimizer,
     training.check_doubled_momentum,
+    training.check_overshoot,
     sharding.check_sharded_optimizer,
     offload.check_offload,
 )

@@ -18,9 +18,11 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
+from diamond.dsl.legality.onebit import ADAM_OPTIMIZERS
 from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_segments
 from diamond.dsl.vocabulary.centralization import ParameterServer
 from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
+from diamond.dsl.vocabulary.consistency import Local, Nesterov
 from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
@@ -29,6 +31,7 @@ from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import COMPRESSION, term_name
 from diamond.dsl.vocabulary.training import Call
+from diamond.dsl.vocabulary.traits import count_queued_rounds
 
 
 def check_optimizer_call(scheme: Scheme) -> Iterator[Finding]:
@@ -267,6 +270,27 @@ def check_doubled_momentum(scheme: Scheme) -> Iterator[Finding]:
                 expected="an optimizer without momentum, such as `sgd(lr = 0.1)`",
                 help="disable momentum in either `dgc` or the optimizer",
                 labels=((("train", "optimizer"), "also uses momentum"),),
+                severity="warning",
+            )
+
+
+def check_overshoot(scheme: Scheme) -> Iterator[Finding]:
+    """Warns if Adam's momentum adds to the delay of amplified outer steps."""
+    optimizer = scheme.train.optimizer
+    b1 = dict(optimizer.arguments).get("b1", 0.9)
+    if optimizer.name not in ADAM_OPTIMIZERS or not isinstance(b1, float) or b1 <= 0.8:
+        return
+    for phase, local in iter_phases(scheme, Local):
+        outer = local.outer
+        if count_queued_rounds(local) and isinstance(outer, Nesterov) and outer.lr > 1:
+            yield Finding(
+                "D212",
+                f"the rounds over `{phase.axis}` have an outer rate of {outer.lr}, "
+                f"and overshoot with the `b1 = {b1}` of `{optimizer.name}`",
+                ("train", "optimizer"),
+                expected="`b1` of at most 0.8",
+                help="give the optimizer `b1 = 0.5`",
+                labels=((phase.path, "the rounds"),),
                 severity="warning",
             )
 

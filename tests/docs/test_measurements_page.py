@@ -18,7 +18,7 @@ def _read(path: str) -> str:
 def test_the_frontier_shows_the_preset() -> None:
     page = _read("docs/explanation/frontier.md")
     [block] = re.findall(r"^```diamond\n(replicas .*?)^```$", page, flags=re.M | re.S)
-    assert block in _read("dsl/presets/sparse_overlap.diamond")
+    assert block in _read("dsl/presets/full_link.diamond")
 
 
 def test_the_tables_of_the_frontier_are_what_was_measured() -> None:

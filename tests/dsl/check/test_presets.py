@@ -35,6 +35,7 @@ SAID = {
     "sparseloco": ["D063"],
     "muloco": ["D063"],
     "sparse_overlap": ["D063"],
+    "full_link": ["D212"],
 }
 
 
@@ -47,7 +48,7 @@ def included(statements: str, *overrides: str) -> Replicas:
 def test_there_is_a_row_for_each_file() -> None:
     files = {path.stem for path in FOLDER.glob("*.diamond")}
     assert files == set(NAMES)
-    assert len(NAMES) == len(files) == 16
+    assert len(NAMES) == len(files) == 17
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -70,6 +71,19 @@ def test_a_file_is_laid_out_and_says_what_it_is(name: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_text_and_python_agree(name: str) -> None:
     assert included(f"include {name}") == preset(name, "site")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "train.optimizer=adamw(lr = 1e-3, b1 = 0.5)",
+        "train.optimizer=muon(lr = 1e-2)",
+        "replicas.site.consistency.outer.lr=0.8",
+    ],
+)
+def test_a_full_link_need_not_overshoot(change: str) -> None:
+    text = f"{MESH}replicas over site {{ include full_link }}"
+    assert not load_text(text, overrides=[change])[1]
 
 
 def test_settings_replace_whole_clauses_of_a_preset() -> None:
