@@ -11,7 +11,7 @@ from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.money import RunCost, estimate_runs
 from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.passes import replan
-from diamond.compiler.plan import Plan
+from diamond.compiler.plan import Exchange, Plan
 from diamond.compiler.program.estimates import (
     add_activation_memory,
     add_work_and_activations,
@@ -237,12 +237,7 @@ def _check_choice(plan: Plan, values: Values) -> None:
             raise InvalidSchemeError(
                 f"{plan.steps:,} steps have fewer than {MIN_ROUNDS} such rounds"
             )
-        rule = f"replicas.{exchange.agreement.axis}.consistency"
-        is_timed = f"{rule}.every" in values or f"{rule}.delay" in values
-        if is_timed and exchange.delay >= exchange.every:
-            raise InvalidSchemeError(
-                "the steps that a `delay` of `every` or more costs were never measured"
-            )
+        _check_timing(exchange, values)
     axis = find_rows_axis(plan.axes)
     is_chosen = axis is not None and f"parallelism.{axis.name}" in values
     if is_chosen and plan.optimizer is not None and plan.optimizer.name == "adam":
@@ -252,6 +247,17 @@ def _check_choice(plan: Plan, values: Values) -> None:
             raise InvalidSchemeError(
                 "XLA divides this model, so its messages are unknown before compiling"
             )
+
+
+def _check_timing(exchange: Exchange, values: Values) -> None:
+    """Raises `InvalidSchemeError` for a chosen timing that no trial is like."""
+    rule = f"replicas.{exchange.agreement.axis}.consistency"
+    chosen = [f"{rule}.{name}" in values for name in ("every", "delay")]
+    # Under `unsent = keep`, a pause of the link costs steps, since fewer values travel.
+    keeps_unsent = getattr(exchange.agreement.consistency, "unsent", None) == "keep"
+    least = exchange.every - 1 if keeps_unsent and all(chosen) else 0
+    if any(chosen) and not least <= exchange.delay <= exchange.every:
+        raise InvalidSchemeError("such a `delay` was never measured with this period")
 
 
 def _estimate_penalty(scheme: Scheme, values: Values) -> Penalty | None:

@@ -30,10 +30,12 @@ STRATEGIES = (
 )
 # Further ones for a model that may have embedding tables.
 TABLE_STRATEGIES = ("rows", "rows(store = host)")
+# Short rounds must fit a link closely, since a step more is a large share of them.
+_PERIODS = (1, 2, 3, 4, 5, 6, 8, 12, *(2**n for n in range(4, 10)))
 NUMBERS = {
-    "every": [2**n for n in range(10)],
-    # A delay is shorter than its period, and the longest hides the most.
-    "delay": sorted({2**n - less for n in range(9) for less in (0, 1)}),
+    "every": _PERIODS,
+    # The longest delay that a rule allows hides the most: its period, or one less.
+    "delay": sorted({every - less for every in _PERIODS for less in (0, 1)}),
     "rank": [16, 8, 4, 2, 1],
     "density": [f"{100 / 2**n} %" for n in range(2, 9)],
     "bits": [16, 8, 4, 2, 1],
@@ -102,7 +104,14 @@ def _list_options(holes: Sequence[Hole]) -> tuple[Values, ...]:
         clauses = paths["consistency"], paths["compression"]
         return tuple(dict(zip(clauses, x, strict=True)) for x in list_exchanges())
     choices = [[(hole.path, text) for text in _list_values(hole)] for hole in holes]
-    return tuple(map(dict, itertools.product(*choices)))
+    return tuple(filter(_has_short_delay, map(dict, itertools.product(*choices))))
+
+
+def _has_short_delay(values: Values) -> bool:
+    """Sorts out delays beyond their period early, since pricing would reject them."""
+    timing = {path.rpartition(".")[2]: text for path, text in values.items()}
+    every, delay = timing.get("every", ""), timing.get("delay", "")
+    return not (every.isdigit() and delay.isdigit()) or int(delay) <= int(every)
 
 
 def _list_values(hole: Hole) -> Sequence[str]:

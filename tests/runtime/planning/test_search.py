@@ -52,13 +52,32 @@ def test_derived_plans_equal_those_traced_anew():
         assert replace(candidate.plan, work=None) == traced, rule
 
 
-def test_a_chosen_delay_stays_below_its_period():
+def test_a_chosen_delay_is_at_most_its_period():
     rule = "local(every = 4, delay = auto, progress = keep)"
     text = MLP + f"replicas over site {{ consistency = {rule} }}\n"
     pricer = Pricer(Source("a", text + "replicas over chip { }"), (), Path(), A100)
-    short, long = (pricer.price({"replicas.site.consistency.delay": x}) for x in "34")
+    short, long = (pricer.price({"replicas.site.consistency.delay": x}) for x in "45")
     assert not isinstance(short, Rejection)
     assert "never measured" in str(long.error)
+
+
+@pytest.mark.slow
+def test_a_full_link_is_fitted_to_the_bandwidth(monkeypatch):
+    numbers = {"every": [2, 8, 32], "delay": [2, 8, 32], "density": [0.125, 0.015625]}
+    monkeypatch.setattr(decisions, "NUMBERS", numbers)
+    text = MLP + "replicas over site { include full_link }\nreplicas over chip { }"
+    paths = "consistency.every", "consistency.delay", "compression.density"
+    holes = [f"replicas.site.{path}=auto" for path in paths]
+
+    def fit(link):
+        overrides = [*holes, f"hardware.site={link}", "hardware.device=a100"]
+        search = search_file(Source("a", text), overrides, Path(), Goal())
+        timings = [tuple(x.values.values()) for x in search.list_candidates()]
+        assert all(every == delay for every, delay, _ in timings)
+        return timings[0]
+
+    assert fit("100 Gbit/s, 1 us")[2] == "0.125"
+    assert fit("1 Mbit/s, 30 ms") == ("32", "32", "0.015625")
 
 
 def test_a_layout_is_the_fastest_that_fits(monkeypatch):
