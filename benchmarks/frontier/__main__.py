@@ -2,9 +2,8 @@
 
     python -m benchmarks.frontier tune [CONTENDER ...]    # steps to the loss
     python -m benchmarks.frontier paces [CONTENDER ...]   # step times; needs root
-    python -m benchmarks.frontier retime [CONTENDER ...]  # the winners, in turns
-    python -m benchmarks.frontier repeat [CONTENDER ...]  # the winners' other seeds
-    python -m benchmarks.frontier clock [CONTENDER ...]   # start to target; needs root
+    python -m benchmarks.frontier repeat                  # synchronous, fresh seeds
+    python -m benchmarks.frontier clock [CONTENDER ...]   # beside its rival; needs root
     python -m benchmarks.frontier report                  # the tables and the picture
 
 Results are kept in `docs/frontier.jsonl`, and what is there is not measured again:
@@ -32,6 +31,7 @@ from benchmarks.frontier.contenders import (
     BATCHES,
     BY_NAME,
     CONTENDERS,
+    FRESH_SEEDS,
     RATES,
     Contender,
     Trial,
@@ -43,15 +43,17 @@ from benchmarks.frontier.results import Results
 
 Entries = Sequence[tuple[Contender, int]]
 BY_RATE = {rate or "unlimited": rate for rate in RATES}
-TIMINGS = 3
+# A run by the clock has so many times the steps that its tuning took.
+MARGIN = 1.2
 
 
 def main() -> None:
     """Measures or reports."""
     arguments, results = _parse_arguments(), Results()
     # Runs end at the target, so it does not matter how their last step would fall.
-    warnings.filterwarnings("ignore", "D063")
-    os.environ["PYTHONWARNINGS"] = "ignore:D063"
+    # Tuning begins with the usual momentum, although Diamond warns of it.
+    warnings.filterwarnings("ignore", "D063|D212")
+    os.environ["PYTHONWARNINGS"] = "ignore:D063,ignore:D212"
     contenders = [BY_NAME[name] for name in arguments.contenders] or CONTENDERS
     entries = [(each, batch) for batch in arguments.batch for each in contenders]
     rates = [rate for name, rate in BY_RATE.items() if name in arguments.rate]
@@ -60,8 +62,6 @@ def main() -> None:
             _train(entries, tuning.iter_tuning, results)
         case "paces":
             _time_steps(entries, rates, results)
-        case "retime":
-            _time_winners(entries, rates, results)
         case "repeat":
             _train(entries, tuning.iter_repeats, results)
         case "clock":
@@ -87,7 +87,7 @@ def _train(
             for trial in iter_trials(*entry, results):
                 if results.get_outcome(trial) is None:
                     results.put_curve(trial, tuning.run_trial(trial, core))
-                    _show(trial, trial.lr, trial.seed, results.get_outcome(trial))
+                    _show(trial, results.get_outcome(trial))
         finally:
             cores.put(core)
 
@@ -102,47 +102,29 @@ def _time_steps(
         for setting in contender.settings[batch]:
             trial = make_first_trial(contender, batch)._replace(setting=setting)
             missing = [r for r in rates if not results.get_pace(*trial[:3], r)]
-            _time_trial(trial, missing, results)
-
-
-def _time_winners(
-    entries: Entries, rates: Sequence[str | None], results: Results
-) -> None:
-    """Times the winners again, one contender after the other, since the cores drift."""
-    for count, entry in itertools.product(range(2, TIMINGS + 1), entries):
-        for trial, _ in tuning.list_tuned(*entry, results):
-            missing = [
-                rate
-                for rate in rates
-                if tuning.find_winner(*entry, rate, results) == trial
-                and len(results.list_paces(*trial[:3], rate)) < count
-            ]
-            _time_trial(trial, missing, results)
-
-
-def _time_trial(trial: Trial, rates: Sequence[str | None], results: Results) -> None:
-    method = trial.contender.method
-    for pace in measure_paces(trial.overrides, method, rates) if rates else ():
-        results.put_pace(trial, *pace)
-        _show(trial, pace)
+            if not missing:
+                continue
+            for pace in measure_paces(trial.overrides, contender.method, missing):
+                results.put_pace(trial, *pace)
+                _show(trial, pace)
 
 
 def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) -> None:
-    """Runs Diamond's winners for as many steps as they took to the target."""
-    for contender, batch in entries:
-        for rate in () if contender.method else rates:
-            trial = tuning.find_winner(contender, batch, rate, results)
-            if trial is None or results.get_clock(trial, rate):
-                continue
-            outcome = results.get_outcome(trial)
-            if outcome is not None and math.isfinite(outcome.steps):
-                run = clock_run(trial.overrides, rate, math.ceil(outcome.steps))
-                results.put_clock(trial, rate, run.seconds, run.loss)
+    """Runs Diamond and its best rival in turns, since the cores drift."""
+    for seed, (ours, batch), rate in itertools.product(FRESH_SEEDS, entries, rates):
+        pair = None if ours.method else tuning.find_pair(ours, batch, rate, results)
+        for time in (pair or ())[:: -1 if seed % 2 else 1]:
+            trial = time.trial._replace(seed=seed)
+            if results.get_clock(trial, rate) is None:
+                steps = math.ceil(MARGIN * time.steps)
+                run = clock_run(trial.overrides, trial.contender.method, rate, steps)
+                results.put_clock(trial, rate, run)
                 _show(trial, rate, run)
 
 
 def _show(trial: Trial, *values: object) -> None:
-    print(trial.contender.name, trial.batch, trial.setting.name, *values, flush=True)
+    contender, batch, setting, *numbers = trial
+    print(contender.name, batch, setting.name, *numbers, *values, flush=True)
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -151,7 +133,7 @@ def _parse_arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    stages = "tune", "paces", "retime", "repeat", "clock", "report"
+    stages = "tune", "paces", "repeat", "clock", "report"
     parser.add_argument("what", choices=stages)
     parser.add_argument("contenders", nargs="*", choices=[*BY_NAME, []], metavar="NAME")
     parser.add_argument(

@@ -6,10 +6,11 @@ from diamond.dsl.check.presets import load_preset
 from diamond.dsl.syntax.printer import format_node
 
 # The links' rates, as `tc` writes them. None is no limit and no delay.
-RATES = (None, "10mbit", "2mbit", "500kbit")
+RATES = (None, "2mbit", "500kbit")
 # Sequences a step, over all four hosts.
 BATCHES = (16, 128)
-SEEDS = (0, 1, 2)
+# Tuning has the seed 0. These seeds choose nothing.
+FRESH_SEEDS = (21, 22, 23)
 # The held-out loss to reach, in nats a byte, and the steps after which a run gives up.
 TARGET = 1.85
 MAX_STEPS = {16: 1000, 128: 400}
@@ -18,13 +19,17 @@ MODEL = ("model.layers=3", "model.width=128", "model.heads=2", "model.context=64
 # that decays would have to be tuned for the very step count that is being measured.
 WARMUP_STEPS, AVERAGE_DECAY = 20, 0.95
 OPTIMIZERS = {
-    "adamw": "adamw(lr = {}, b2 = 0.95, weight_decay = 0.1)",
-    "muon": "muon(lr = {}, beta = 0.9, consistent_rms = 0.2, weight_decay = 0.1, "
-    "adam_b2 = 0.95, adam_weight_decay = 0.1)",
-    "sign_sgd": "sign_sgd(lr = {})",
+    "adamw": "adamw(lr = {0}, b1 = {1}, b2 = 0.95, weight_decay = 0.1)",
+    "muon": "muon(lr = {0}, beta = {1}, consistent_rms = 0.2, weight_decay = 0.1, "
+    "adam_b1 = {1}, adam_b2 = 0.95, adam_weight_decay = 0.1)",
+    "sign_sgd": "sign_sgd(lr = {0})",
 }
+# The usual momentum comes first. That of DeMo is the decay of its codec.
+MOMENTA = dict.fromkeys(OPTIMIZERS, (0.9, 0.7, 0.5)) | {"sign_sgd": (0.999, 0.99, 0.95)}
 # The first rate that is tried at the small batch. The large batch starts at twice that.
 FIRST_LR = {"adamw": 1.5e-3, "muon": 5e-3, "sign_sgd": 1.5e-3}
+# The first rate of the outer optimizer, for each method that has one.
+FIRST_OUTER_LR = {"torchft": 0.7, "sparseloco": 1.0, None: 1.2}
 RULE, CODEC = "replicas.host.consistency", "replicas.host.compression"
 
 
@@ -60,6 +65,8 @@ class Trial(NamedTuple):
     batch: int
     setting: Setting
     lr: float
+    momentum: float
+    outer_lr: float | None
     seed: int = 0
 
     @property
@@ -68,7 +75,8 @@ class Trial(NamedTuple):
         rate = (
             f"warmup_linear(peak = {self.lr}, warmup = {WARMUP_STEPS}, end = {self.lr})"
         )
-        optimizer = OPTIMIZERS[self.contender.optimizer].format(rate)
+        optimizer = OPTIMIZERS[self.contender.optimizer].format(rate, self.momentum)
+        decay = (self.momentum,) if self.contender.method == "demo" else ()
         # PyTorch's side averages only to be judged, so its paces do not pay for that.
         average = () if self.contender.method else (f"ema(decay = {AVERAGE_DECAY})",)
         return (
@@ -79,13 +87,17 @@ class Trial(NamedTuple):
             f"train.seed={self.seed}",
             *(f"train.average={term}" for term in average),
             *self.setting.overrides,
+            *(f"{CODEC}.decay={value}" for value in decay),
+            *([f"{RULE}.outer.lr={self.outer_lr}"] if self.outer_lr else []),
         )
 
 
 def make_first_trial(contender: Contender, batch: int) -> Trial:
     """Returns the trial with which a contender's tuning starts."""
     lr = FIRST_LR[contender.optimizer] * (1 if batch == BATCHES[0] else 2)
-    return Trial(contender, batch, contender.settings[batch][0], lr)
+    momentum = MOMENTA[contender.optimizer][0]
+    outer_lr = FIRST_OUTER_LR.get(contender.method)
+    return Trial(contender, batch, contender.settings[batch][0], lr, momentum, outer_lr)
 
 
 def _change_preset(preset: str, name: str, *changes: str) -> Setting:
@@ -107,7 +119,8 @@ def _torchft(every: int, delay: int) -> Setting:
 
 def _sparseloco(every: int, k: int) -> Setting:
     changes = f"{RULE}.every={every}", f"{CODEC}.density={k / 64**2}"
-    return _change_preset("sparseloco", f"every {every}, k = {k}", *changes)
+    outer = f"{RULE}.outer=nesterov(lr = 1, momentum = 0)"  # the preset's plain average
+    return _change_preset("sparseloco", f"every {every}, k = {k}", *changes, outer)
 
 
 def _demo(k: int) -> Setting:
@@ -119,16 +132,10 @@ def _demo(k: int) -> Setting:
     return _change_preset("demo", f"k = {k}", *changes)
 
 
-def _diamond(*periods: int) -> tuple[Setting, ...]:
-    return tuple(
-        _change_preset(
-            "sparse_overlap",
-            f"every {every}",
-            f"{RULE}.every={every}",
-            f"{RULE}.delay={every - 1}",
-        )
-        for every in periods
-    )
+def _diamond(every: int, k: int, link: str) -> Setting:
+    changes = f"{RULE}.every={every}", f"{RULE}.delay={every}"
+    changes += f"{CODEC}.density={k / 64**2}", f"hardware.host={link}, 30 ms"
+    return _change_preset("full_link", f"every {every}, k = {k}", *changes)
 
 
 _DDP = dict.fromkeys(BATCHES, (Setting("every step"),))
@@ -143,9 +150,15 @@ _SPARSELOCO = {
     128: (_sparseloco(15, 128), _sparseloco(5, 128)),
 }
 _DEMO = dict.fromkeys(BATCHES, (_demo(32), _demo(8)))
-# Diamond's periods are the shortest that hide a message at 2 and at 0.5 Mbit/s.
-_DIAMOND = {16: _diamond(6, 12), 128: _diamond(2, 3)}
-_DIAMOND_MUON = {16: _diamond(4, 7), 128: _diamond(2, 3)}
+# Diamond's rounds are fitted to 2 and to 0.5 Mbit/s, for the time that a step takes.
+_DIAMOND = {
+    16: (_diamond(5, 128, "2 Mbit/s"), _diamond(7, 52, "0.5 Mbit/s")),
+    128: (_diamond(1, 128, "2 Mbit/s"), _diamond(2, 72, "0.5 Mbit/s")),
+}
+_DIAMOND_MUON = {
+    16: (_diamond(3, 128, "2 Mbit/s"), _diamond(4, 56, "0.5 Mbit/s")),
+    128: _DIAMOND[128],
+}
 CONTENDERS = (
     Contender("ddp", "PyTorch DDP, AdamW", "ddp", "adamw", _DDP),
     Contender("torchft", "torchft, AdamW", "torchft", "adamw", _TORCHFT),

@@ -18,6 +18,7 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.training import Call
+from diamond.runtime.comparison.curves import Judge
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.tasks.optimizers import build_schedule
 from diamond.runtime.tasks.task import make_task
@@ -52,23 +53,23 @@ class Contest(NamedTuple):
         """Returns the held-out windows by which all contenders are judged."""
         return {name: value[::JUDGED] for name, value in self.data.held_out().items()}
 
-    def make_judge(self, plan: Plan) -> Callable[[State], float]:
-        """Returns the held-out loss of this process's first replica, given a state.
+    def make_snapshot(self, plan: Plan) -> Callable[[State], Judge]:
+        """Returns what copies this process's first replica, to be judged later.
 
         It reads the moving average if there is one, and needs no exchange.
         """
         loss, windows = jax.jit(self.task.loss), self.judged()
 
-        def judge(state: State) -> float:
+        def snapshot(state: State) -> Judge:
             params = state.params if state.average is None else state.average
             leaves, treedef = jax.tree.flatten(params)
             own = [
-                np.asarray(leaf.addressable_data(0)).reshape(tensor.shape)
+                np.array(leaf.addressable_data(0)).reshape(tensor.shape)
                 for leaf, tensor in zip(leaves, plan.tensors, strict=True)
             ]
-            return float(loss(treedef.unflatten(own), windows))
+            return lambda: float(loss(treedef.unflatten(own), windows))
 
-        return judge
+        return snapshot
 
     def optimizer(self) -> Optimizer:
         """Returns the settings of the optimizer.

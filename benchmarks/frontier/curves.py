@@ -15,7 +15,6 @@ os.environ.setdefault("XLA_FLAGS", "--xla_force_host_platform_device_count=4")
 import argparse
 import json
 from collections.abc import Iterator, Sequence
-from functools import partial
 
 import jax
 
@@ -33,10 +32,10 @@ def train_with_diamond(overrides: Sequence[str]) -> Iterator[Judge]:
     contest = open_contest("ddp", overrides)
     program = diamond.compile(contest.scheme, devices=jax.devices())
     state = program.init(jax.random.key(contest.scheme.train.seed))
-    judge = contest.make_judge(program.plan)
+    snapshot = contest.make_snapshot(program.plan)
     for step in range(contest.scheme.train.steps):
         state, _ = program.step(state, contest.data.batch_at(step))
-        yield partial(judge, state)
+        yield snapshot(state)
 
 
 def main() -> None:

@@ -5,17 +5,18 @@
 with the COMMAND `python -m benchmarks.frontier.diamond_steps --stop 40 --set ...`.
 
 One process a host, as with `diamondc run`: what a rule uses late crosses beside the
-next steps. All steps are compiled before the first. With `--stop`, the last line has
-the fields of a `paces.Run`; without, the training goes on until it is killed.
+next steps. All steps are compiled before the first. With `--stop`, the only line is a
+`clock.Run`. Without it, the training goes on until it is killed.
 """
 
 import argparse
+import collections
+import functools
 import hashlib
 import itertools
 import json
 import os
-import time
-from collections.abc import Iterable
+from collections.abc import Iterator
 from pathlib import Path
 
 import jax
@@ -24,10 +25,10 @@ from jax._src import cache_key
 
 import diamond
 from benchmarks.frontier import footing
+from benchmarks.frontier.clock import Snapshot, time_training
 from benchmarks.frontier.contest import SCHEMES, Contest
 from benchmarks.frontier.meter import print_step
 from diamond.compiler.plan.plan import list_step_variants
-from diamond.compiler.step.state import State
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.cluster import Cluster
 from diamond.runtime.processes.join import join_cluster
@@ -45,23 +46,32 @@ def main() -> None:
     peers = join_hosts()
     session = open_session(scheme, arguments.file.parent, peers=peers)
 
-    opened = time.monotonic()
     share_cache(peers)
     state = session.program.init(jax.random.key(scheme.train.seed))
     compile_steps(session)
     jax.block_until_ready(state)
     peers.all_gather(None)
 
-    started = time.monotonic()
-    steps = itertools.count() if arguments.stop is None else range(arguments.stop)
-    state = _train(session, state, steps)
-    jax.block_until_ready(state.params)
-    run = {"seconds": time.monotonic() - started, "compilation": started - opened}
+    contest = Contest(scheme, scheme.model, session.data, session.task)
+    snapshot = contest.make_snapshot(session.plan)
+
+    def train() -> Iterator[Snapshot]:
+        nonlocal state
+        loss = None
+        for step in itertools.count():
+            state, metrics = session.program.step(state, session.data.batch_at(step))
+            # The step before, for which the program would wait before the next anyway.
+            if loss is not None and peers.rank == 0 and arguments.stop is None:
+                loss.block_until_ready()
+                print_step(step)
+            loss = metrics["loss"]
+            yield functools.partial(snapshot, state)
+
+    if arguments.stop and peers.rank == 0:
+        print(json.dumps(time_training(train(), arguments.stop)), flush=True)
+    else:
+        collections.deque(itertools.islice(train(), arguments.stop), maxlen=0)
     jax.block_until_ready(state)  # The others may still need what is being sent.
-    if peers.rank == 0:
-        contest = Contest(scheme, scheme.model, session.data, session.task)
-        loss = contest.make_judge(session.plan)(state)
-        print(json.dumps({**run, "loss": loss}), flush=True)
     peers.all_gather(None)
 
 
@@ -89,18 +99,6 @@ def compile_steps(session: Session) -> None:
         session.peers.all_gather(None)
         if not is_first:
             session.program.executables.compile_step_parts(due)
-
-
-def _train(session: Session, state: State, steps: Iterable[int]) -> State:
-    loss = None
-    for step in steps:
-        state, metrics = session.program.step(state, session.data.batch_at(step))
-        # The step before, for which the program would wait before the next anyway.
-        if loss is not None and session.peers.rank == 0:
-            loss.block_until_ready()
-            print_step(step)
-        loss = metrics["loss"]
-    return state
 
 
 def join_hosts() -> Peers:

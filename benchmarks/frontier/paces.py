@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from benchmarks import network
+from benchmarks.frontier.clock import Run
 from benchmarks.frontier.contest import open_contest, scheme_of
 from benchmarks.frontier.meter import read_marks, time_periods
 from benchmarks.frontier.torch_reading import read_recipe
@@ -39,6 +40,7 @@ WARM_UP_RATE = "30mbit"
 BURST_BYTES = 1600
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 PAUSE = 1.0
+DELAY_MS = 30
 
 
 class Pace(NamedTuple):
@@ -55,26 +57,12 @@ class Pace(NamedTuple):
     sent: float
 
 
-class Run(NamedTuple):
-    """A training from its first step.
-
-    Attributes:
-        seconds: From the first step until the first host has its last parameters.
-        loss: The held-out loss of those parameters.
-        compilation: Seconds before the first step, to initialize and compile.
-    """
-
-    seconds: float
-    loss: float
-    compilation: float
-
-
 def measure_paces(
     overrides: Sequence[str],
     method: str | None,
     rates: Sequence[str | None],
     *,
-    delay_ms: float = 30,
+    delay_ms: float = DELAY_MS,
 ) -> Iterator[Pace]:
     """Trains with a contender, and yields its pace at each rate.
 
@@ -114,24 +102,20 @@ def measure_paces(
 
 
 def clock_run(
-    overrides: Sequence[str], rate: str | None, steps: int, *, delay_ms: float = 30
+    overrides: Sequence[str], method: str | None, rate: str | None, steps: int
 ) -> Run:
-    """Trains with Diamond for so many steps at one rate; see `measure_paces`.
+    """Trains for so many steps, and times the way to the target; see `measure_paces`.
 
     Raises:
         RuntimeError: If the training fails.
     """
     scheme = scheme_of("ddp", overrides)
     with (
-        _prepare(overrides, None) as command,
-        start_hosts(scheme, [*command, f"--stop={steps}"], rate, delay_ms) as (
-            _,
-            output,
-        ),
+        _prepare(overrides, method) as command,
+        start_hosts(scheme, [*command, f"--stop={steps}"], rate, DELAY_MS) as hosts,
     ):
-        for fields in map(json.loads, output):
-            if "loss" in fields:
-                return Run(**fields)
+        for line in hosts[1]:
+            return Run(*json.loads(line))
     raise RuntimeError("the training has ended early; see above")
 
 

@@ -1,11 +1,10 @@
 """What was measured, as JSON lines, so that the contest can go on after a stop."""
 
-import itertools
 import math
-import statistics
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks.frontier.clock import Run
 from benchmarks.frontier.contenders import TARGET, Contender, Setting, Trial
 from diamond.runtime.comparison.curves import Point, count_steps_to
 from diamond.runtime.comparison.journal import Journal
@@ -52,47 +51,28 @@ class Results:
     def get_pace(
         self, contender: Contender, batch: int, setting: Setting, rate: str | None
     ) -> tuple[float, float] | None:
-        """Returns the median seconds and bytes of a step, or None if not measured."""
-        paces = self.list_paces(contender, batch, setting, rate)
-        if not paces:
-            return None
-        seconds, sent = map(statistics.median, zip(*paces, strict=True))
-        return seconds, sent
-
-    def list_paces(
-        self, contender: Contender, batch: int, setting: Setting, rate: str | None
-    ) -> list[list[float]]:
-        """Returns the seconds and the bytes of a step, for each time it was timed."""
-        key = "pace", contender.name, batch, setting.name, rate
-        found = (self._journal.get(_number(key, n)) for n in itertools.count())
-        return list(itertools.takewhile(bool, found))
+        """Returns the seconds and the bytes of a step, or None if not measured."""
+        pace = self._journal.get(("pace", contender.name, batch, setting.name, rate))
+        return None if pace is None else (pace[0], pace[1])
 
     def put_pace(
         self, trial: Trial, rate: str | None, seconds: float, sent: float
     ) -> None:
-        """Adds what a step takes, which holds for every rate of learning and seed."""
+        """Keeps what a step takes, which holds for every optimizer's numbers."""
         key = "pace", trial.contender.name, trial.batch, trial.setting.name, rate
-        count = len(self.list_paces(*trial[:3], rate))
-        self._journal.put(_number(key, count), (round(seconds, 4), round(sent)))
+        self._journal.put(key, (round(seconds, 4), round(sent)))
 
-    def get_clock(self, trial: Trial, rate: str | None) -> tuple[float, float] | None:
-        """Returns the seconds and the last loss of a run by the clock, or None."""
+    def get_clock(self, trial: Trial, rate: str | None) -> Run | None:
+        """Returns a run by the clock, or None."""
         run = self._journal.get((*_name_trial("clock", trial), rate))
-        return None if run is None else (run[0], run[1])
+        return None if run is None else Run(*run)
 
-    def put_clock(
-        self, trial: Trial, rate: str | None, seconds: float, loss: float
-    ) -> None:
-        """Keeps a run from its first step to the step of the target."""
-        self._journal.put(
-            (*_name_trial("clock", trial), rate), (round(seconds, 2), round(loss, 4))
-        )
-
-
-def _number(key: tuple[Any, ...], index: int) -> tuple[Any, ...]:
-    return (*key, index) if index else key
+    def put_clock(self, trial: Trial, rate: str | None, run: Run) -> None:
+        """Keeps a run by the clock."""
+        rounded = round(run.steps, 1), round(run.seconds, 2), run.is_reached
+        self._journal.put((*_name_trial("clock", trial), rate), rounded)
 
 
 def _name_trial(kind: str, trial: Trial) -> tuple[Any, ...]:
-    contender, batch, setting, lr, seed = trial
-    return kind, contender.name, batch, setting.name, lr, seed
+    contender, batch, setting, *numbers = trial
+    return kind, contender.name, batch, setting.name, *numbers

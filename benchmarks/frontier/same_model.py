@@ -23,7 +23,8 @@ from torch.nn.utils import parameters_to_vector
 import diamond
 from benchmarks.frontier.contenders import CODEC, MODEL, RULE
 from benchmarks.frontier.contest import Contest, open_contest
-from benchmarks.frontier.torch_curves import evaluate, train_in_threads
+from benchmarks.frontier.torch_curves import train_in_threads
+from benchmarks.frontier.torch_judging import evaluate
 from benchmarks.frontier.torch_model import loaded
 from benchmarks.frontier.torch_reading import read_recipe
 

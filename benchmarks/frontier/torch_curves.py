@@ -13,22 +13,19 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from functools import partial
 from unittest import mock
 
 import torch
 import torch.distributed as dist
 
-from benchmarks.frontier.contenders import AVERAGE_DECAY
 from benchmarks.frontier.contest import open_contest
+from benchmarks.frontier.torch_judging import keep_average
 from benchmarks.frontier.torch_methods import Peer, open_host, train_host
-from benchmarks.frontier.torch_model import Model, loaded
+from benchmarks.frontier.torch_model import Model
 from benchmarks.frontier.torch_reading import read_recipe
 from benchmarks.frontier.torch_recipe import Recipe
-from benchmarks.frontier.torch_training import tensors
 
 TIMEOUT = timedelta(minutes=5)
-EVALUATED_AT_ONCE = 32
 
 
 def train_with_torch(
@@ -47,12 +44,11 @@ def train_with_torch(
     recipe = read_recipe(open_contest("ddp", overrides), method)
     if method == "ddp":
         recipe = recipe._replace(num_hosts=1)  # The same gradient, and one update.
-    average = loaded(recipe.model, recipe.weights).requires_grad_(False)
-    for step, model in train_in_threads(recipe, 1, is_compiled=is_compiled):
-        decay = min(AVERAGE_DECAY, (1 + step) / (10 + step))  # As in Diamond's `ema`.
-        for old, new in zip(average.parameters(), model.parameters(), strict=True):
-            old.lerp_(new.detach(), 1 - decay)
-        yield partial(evaluate, average, recipe)
+    models = (
+        model for _, model in train_in_threads(recipe, 1, is_compiled=is_compiled)
+    )
+    for snapshot in keep_average(models, recipe):
+        yield snapshot()
 
 
 def train_in_threads(
@@ -78,12 +74,3 @@ def train_in_threads(
             count = min(every, steps - done)
             list(threads.map(list, (itertools.islice(t, count) for t in trainings)))
             yield done + count, hosts[0].model
-
-
-@torch.no_grad()
-def evaluate(model: Model, recipe: Recipe) -> float:
-    """Returns the mean loss of the held-out windows."""
-    x, y = (each.split(EVALUATED_AT_ONCE) for each in tensors(recipe.judged))
-    # `forward` is not compiled, which would take longer than all evaluations.
-    losses = (float(model.forward(a, b)) * len(a) for a, b in zip(x, y, strict=True))
-    return sum(losses) / len(recipe.judged["x"])

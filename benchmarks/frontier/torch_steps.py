@@ -1,6 +1,7 @@
-"""Trains by a pickled recipe on one host of a network, until it is killed.
+"""Trains by a pickled recipe on one host of a network.
 
-`paces.py` starts it on every host. Rank 0 prints a line a step.
+`paces.py` starts it on every host. Rank 0 prints a line a step until it is killed, or
+with `--stop` a `clock.Run` at the end.
 """
 
 import os
@@ -9,10 +10,12 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("RUST_LOG", "error")
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
+import argparse
 import contextlib
 import gc
+import itertools
+import json
 import pickle
-import sys
 from datetime import timedelta
 from pathlib import Path
 
@@ -20,7 +23,9 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.frontier import footing
+from benchmarks.frontier.clock import time_training
 from benchmarks.frontier.meter import print_step
+from benchmarks.frontier.torch_judging import keep_average
 from benchmarks.frontier.torch_methods import Peer, open_host, train_host
 
 # An uncompressed exchange takes minutes on a thin link.
@@ -29,11 +34,14 @@ TIMEOUT = timedelta(hours=1)
 
 def main() -> None:
     """Trains."""
-    rank = int(os.environ["RANK"])
+    parser = argparse.ArgumentParser("python -m benchmarks.frontier.torch_steps")
+    parser.add_argument("recipe", type=Path)
+    parser.add_argument("--stop", type=int, help="ends the run after so many steps")
+    arguments, rank = parser.parse_args(), int(os.environ["RANK"])
     footing.take(rank)
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # As XLA does.
-    recipe = pickle.loads(Path(sys.argv[1]).read_bytes())
+    recipe = pickle.loads(arguments.recipe.read_bytes())
     first = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     store = dist.TCPStore(*first, recipe.num_hosts, rank == 0, TIMEOUT)
     peer = Peer(rank, os.environ["HOST_ADDRESS"], store, TIMEOUT)
@@ -43,9 +51,21 @@ def main() -> None:
         host = open_host(recipe, peer, stack, is_compiled=True)
         store.set("compiled", "")
         gc.freeze()  # Or a collection would walk the compiler's many objects.
-        for step, _ in enumerate(train_host(host), start=1):
+        steps = train_host(host)
+        first_step = next(steps)  # It connects the hosts, which is not to be timed.
+        store.set(f"ready {rank}", "")
+        store.wait([f"ready {each}" for each in range(recipe.num_hosts)])
+        training = itertools.islice(
+            itertools.chain([first_step], steps), arguments.stop
+        )
+        if arguments.stop and rank == 0:
+            snapshots = keep_average((host.model for _ in training), recipe)
+            print(json.dumps(time_training(snapshots, arguments.stop)), flush=True)
+        for step, _ in enumerate(training, start=1):
             if rank == 0:
                 print_step(step)
+        store.set(f"done {rank}", "")
+        store.wait([f"done {each}" for each in range(recipe.num_hosts)])
 
 
 if __name__ == "__main__":

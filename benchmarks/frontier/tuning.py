@@ -1,20 +1,24 @@
 """The trials that every contender gets, and which of them wins at a rate.
 
-Tuning has three trials with the first seed: the first setting at a learning rate and
-at twice that, then the other setting at the better rate. A contender with one setting
-goes on by another factor of two instead. Whatever is fastest at some rate of the links
-is then trained with the other seeds.
+Tuning has seven trials with one seed. After the first, each changes one thing in the
+best so far: the learning rate, twice the momentum, the learning rate again, the outer
+rate, and the exchange. One that lacks an outer rate or a second exchange tries another
+learning rate instead.
 """
 
 import json
 import math
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import NamedTuple
 
 from benchmarks.frontier.contenders import (
-    RATES,
-    SEEDS,
+    CONTENDERS,
+    FIRST_OUTER_LR,
+    FRESH_SEEDS,
+    MOMENTA,
     TARGET,
     Contender,
     Trial,
@@ -25,56 +29,93 @@ from benchmarks.frontier.results import Outcome, Points, Results
 
 def iter_tuning(contender: Contender, batch: int, results: Results) -> Iterator[Trial]:
     """Yields the trials of tuning, as far as the outcomes so far decide them."""
-    low = make_first_trial(contender, batch)
-    high = low._replace(lr=2 * low.lr)
-    yield from (low, high)
-    at_low, at_high = results.get_outcome(low), results.get_outcome(high)
-    if at_low is None or at_high is None:
-        return
-    best, factor = (high, 2) if at_high < at_low else (low, 1 / 2)
+    best = make_first_trial(contender, batch)
+    yield best
+    for change in _list_changes(contender, batch):
+        if (record := results.get_outcome(best)) is None:
+            return
+        yield (trial := change(best))
+        if (outcome := results.get_outcome(trial)) is None:
+            return
+        best = trial if outcome < record else best
+
+
+def _list_changes(contender: Contender, batch: int) -> list[Callable[[Trial], Trial]]:
+    def scale(name: str, factor: float) -> Callable[[Trial], Trial]:
+        return lambda x: x._replace(**{name: round(factor * getattr(x, name), 8)})
+
+    _, *momenta = MOMENTA[contender.optimizer]
     _, *others = contender.settings[batch]
-    yield (
-        best._replace(setting=others[0])
-        if others
-        else best._replace(lr=best.lr * factor)
-    )
+    has_outer = contender.method in FIRST_OUTER_LR
+    return [
+        scale("lr", 2),
+        *(partial(Trial._replace, momentum=each) for each in momenta),
+        scale("lr", 1.5),
+        scale("outer_lr", 1.25) if has_outer else scale("lr", 0.75),
+        partial(Trial._replace, setting=others[0]) if others else scale("lr", 1.25),
+    ]
 
 
 def list_tuned(
     contender: Contender, batch: int, results: Results
 ) -> list[tuple[Trial, Outcome]]:
-    """Returns the best trial of each setting that has run."""
+    """Returns the best trial of each setting, or nothing until all trials have run."""
     best: dict[str, tuple[Trial, Outcome]] = {}
     for trial in iter_tuning(contender, batch, results):
         outcome, name = results.get_outcome(trial), trial.setting.name
-        if outcome is not None and (name not in best or outcome < best[name][1]):
+        if outcome is None:
+            return []
+        if name not in best or outcome < best[name][1]:
             best[name] = trial, outcome
     return list(best.values())
 
 
+class Time(NamedTuple):
+    """A trial's steps times its step time. `is_bound` if it gave up after those."""
+
+    trial: Trial
+    steps: float
+    seconds: float
+    is_bound: bool
+
+
 def find_winner(
     contender: Contender, batch: int, rate: str | None, results: Results
-) -> Trial | None:
+) -> Time | None:
     """Returns the tuned trial that takes the least time at a rate, if any was timed.
 
     A trial that gave up counts with the steps it took, so that its time is a lower
     bound, which is to the contender's advantage. One that diverged does not count.
     """
-    times = {}
-    tuned = list_tuned(contender, batch, results)
-    for index, (trial, outcome) in enumerate(tuned):
+    times = []
+    for trial, outcome in list_tuned(contender, batch, results):
         pace = results.get_pace(contender, batch, trial.setting, rate)
         if pace and math.isfinite(outcome.loss):
-            times[index] = min(outcome.steps, outcome.last_step) * pace[0]
-    return tuned[min(times, key=times.__getitem__)][0] if times else None
+            steps = min(outcome.steps, outcome.last_step)
+            times.append(Time(trial, steps, steps * pace[0], steps < outcome.steps))
+    return min(times, key=lambda time: time.seconds, default=None)
+
+
+def find_pair(
+    ours: Contender, batch: int, rate: str | None, results: Results
+) -> tuple[Time, Time] | None:
+    """Returns Diamond's winner and the best rival's with its optimizer.
+
+    It is None unless all of them were measured, and Diamond reached the target.
+    """
+    own = find_winner(ours, batch, rate, results)
+    rivals = [c for c in CONTENDERS if c.method and c.optimizer == ours.optimizer]
+    times = [t for c in rivals if (t := find_winner(c, batch, rate, results))]
+    if own is None or own.is_bound or len(times) < len(rivals):
+        return None
+    return own, min(times, key=lambda time: time.seconds)
 
 
 def iter_repeats(contender: Contender, batch: int, results: Results) -> Iterator[Trial]:
-    """Yields other seeds of the trials that reach the target and win at a rate."""
-    winners = [find_winner(contender, batch, rate, results) for rate in RATES]
-    for trial, outcome in list_tuned(contender, batch, results):
-        if trial in winners and math.isfinite(outcome.steps):
-            yield from (trial._replace(seed=seed) for seed in SEEDS[1:])
+    """Yields tuned synchronous training with the seeds that are run by the clock."""
+    if contender.method == "ddp":
+        for trial, _ in list_tuned(contender, batch, results):
+            yield from (trial._replace(seed=seed) for seed in FRESH_SEEDS)
 
 
 def run_trial(trial: Trial, core: int) -> Points:

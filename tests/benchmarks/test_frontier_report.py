@@ -1,27 +1,25 @@
 """Every contender is tuned alike, and its time is its steps times its pace."""
 
+import itertools
 import math
 
 import pytest
 
+from benchmarks.frontier.clock import Run, time_training
 from benchmarks.frontier.contenders import (
     BATCHES,
     BY_NAME,
     CONTENDERS,
+    FRESH_SEEDS,
+    MOMENTA,
     TARGET,
     make_first_trial,
 )
 from benchmarks.frontier.contest import scheme_of
 from benchmarks.frontier.curves import SPACING
-from benchmarks.frontier.report import (
-    Time,
-    compute_lead,
-    compute_share,
-    compute_time,
-    format_tables,
-)
+from benchmarks.frontier.report import format_summary, format_tables
 from benchmarks.frontier.results import Results
-from benchmarks.frontier.tuning import iter_repeats, iter_tuning
+from benchmarks.frontier.tuning import find_pair, find_winner, iter_repeats, iter_tuning
 from diamond.runtime.comparison.curves import Target, count_steps_to, follow
 
 BATCH = BATCHES[0]
@@ -45,15 +43,23 @@ def tune(results, contender, *steps):
 
 
 @pytest.mark.parametrize("contender", CONTENDERS, ids=BY_NAME)
-@pytest.mark.parametrize("steps", [(300, 200, 400), (200, -900, 400)])
-def test_everyone_gets_three_different_trials(results, contender, steps):
-    low, high, last = tune(results, contender, *steps)
-    assert len({trial.overrides for trial in (low, high, last)}) == 3
-    better, factor = (high, 2) if steps[1] > 0 else (low, 0.5)
-    assert last.lr == better.lr * (factor if last.setting == low.setting else 1)
+@pytest.mark.parametrize(
+    "steps",
+    [(9, 8, 7, 6, 5, 4, 3), (3, -9, 4, 5, 6, 7, 8), (9, 8, 7, 9, 9, 9, 9)],
+    ids=["each is better", "none is better", "two are better"],
+)
+def test_everyone_gets_seven_trials_that_each_change_the_best(
+    results, contender, steps
+):
+    trials = tune(results, contender, *steps)
+    assert len({trial.overrides for trial in trials}) == 7
+    assert {trial.momentum for trial in trials} == set(MOMENTA[contender.optimizer])
+    for index, trial in enumerate(trials[1:], start=1):
+        best = trials[steps.index(min(map(abs, steps[:index])))]
+        assert sum(a != b for a, b in zip(trial, best, strict=True)) == 1
 
 
-@pytest.mark.filterwarnings("ignore:D063")
+@pytest.mark.filterwarnings("ignore:D063", "ignore:D212")
 @pytest.mark.parametrize("contender", CONTENDERS, ids=BY_NAME)
 def test_every_setting_is_a_scheme_of_its_own(contender):
     for batch in BATCHES:
@@ -63,53 +69,82 @@ def test_every_setting_is_a_scheme_of_its_own(contender):
         assert len(exchanges) == len(settings)
 
 
-def test_the_faster_setting_counts_at_each_rate_with_all_its_seeds(results, tmp_path):
-    _, often, seldom = tune(results, DIAMOND, 500, 400, 600)
+def test_the_faster_setting_counts_at_each_rate(results, tmp_path):
+    _, _, often, *_, seldom = tune(results, DIAMOND, 500, 450, 400, 420, 420, 420, 600)
     for trial, rate, seconds in [
-        (often, "2mbit", 0.1),
-        (seldom, "2mbit", 0.1),
+        (often, "2mbit", 0.125),
+        (seldom, "2mbit", 0.125),
         (often, "500kbit", 0.3),
-        (seldom, "500kbit", 0.1),
+        (seldom, "500kbit", 0.125),
     ]:
         results.put_pace(trial, rate, seconds, 1000)
-    repeats = list(iter_repeats(DIAMOND, BATCH, results))
-    assert repeats == [t._replace(seed=s) for t in (often, seldom) for s in (1, 2)]
-    for trial, count in zip(repeats, (410, 450, 600, 630), strict=True):
-        results.put_curve(trial, [(count, TARGET)])
     reopened = Results(tmp_path / "frontier.jsonl")
-    assert compute_time(DIAMOND, BATCH, "2mbit", reopened) == Time(42.0, False)
-    assert compute_time(DIAMOND, BATCH, "500kbit", reopened) == Time(61.0, False)
-    assert compute_time(DIAMOND, BATCH, "10mbit", reopened) is None
+    assert find_winner(DIAMOND, BATCH, "2mbit", reopened) == (often, 400, 50, False)
+    assert find_winner(DIAMOND, BATCH, "500kbit", reopened) == (seldom, 600, 75, False)
+    assert find_winner(DIAMOND, BATCH, None, reopened) is None
 
 
-def test_a_step_that_was_timed_again_counts_with_its_median(results, tmp_path):
-    trial, *_ = tune(results, DIAMOND, 400, 500, 600)
-    for seconds in (0.5, 0.25, 0.125):
-        results.put_pace(trial, "2mbit", seconds, 1000)
-    reopened = Results(tmp_path / "frontier.jsonl")
-    assert compute_time(DIAMOND, BATCH, "2mbit", reopened) == Time(100.0, False)
-    assert "| 0.5, 0.25, 0.125 |" in format_tables(reopened)
+def test_a_contender_counts_only_with_all_its_trials(results):
+    first = make_first_trial(DDP, BATCH)
+    results.put_curve(first, [(300, TARGET)])
+    results.put_pace(first, None, 0.1, 1000)
+    assert find_winner(DDP, BATCH, None, results) is None
 
 
-def test_the_lead_is_over_the_best_rival_and_needs_them_all(results):
-    ours, *_ = tune(results, DIAMOND, 400, 500, 600)
+def meet_rivals(results):
+    """Measures one rival after the other, and returns the pair for the clock."""
+    ours, *_ = tune(results, DIAMOND, 400, *[600] * 6)
     results.put_pace(ours, "2mbit", 0.125, 1000)
-    results.put_pace(ours, None, 0.1, 1000)
     for rival, steps, seconds in [
         (DDP, 300, 9),
         (TORCHFT, -900, 0.1),
         (SPARSELOCO, 500, 0.2),
     ]:
-        assert compute_lead(DIAMOND, BATCH, "2mbit", results) is None
-        trial, *_ = tune(results, rival, steps, -1000, -1000)
+        assert find_pair(DIAMOND, BATCH, "2mbit", results) is None
+        trial, *_ = tune(results, rival, steps, *[-1000] * 6)
         results.put_pace(trial, "2mbit", seconds, 1000)
+    return find_pair(DIAMOND, BATCH, "2mbit", results)
+
+
+def test_the_best_rival_is_found_among_all(results):
+    _, rival = meet_rivals(results)
     # torchft gave up after 90 seconds, which counts as if it had arrived.
-    assert compute_lead(DIAMOND, BATCH, "2mbit", results) == pytest.approx(90 / 50)
-    assert compute_share(DIAMOND, BATCH, "2mbit", results) == pytest.approx(30 / 50)
-    assert "| torchft, AdamW | not measured | not measured | > 90 |" in format_tables(
-        results
-    )
-    assert not list(iter_repeats(TORCHFT, BATCH, results))
+    assert (rival.trial.contender, rival.seconds) == (TORCHFT, pytest.approx(90))
+    assert "| torchft, AdamW | not measured | > 90 |" in format_tables(results)
+
+
+def test_the_lead_is_by_the_clock_on_seeds_that_chose_nothing(results):
+    own, rival = (time.trial for time in meet_rivals(results))
+    assert own.seed not in FRESH_SEEDS
+    for trial in iter_repeats(DDP, BATCH, results):
+        results.put_curve(trial, [(250, TARGET)])
+    for seed, seconds in zip(FRESH_SEEDS, (40, 50, 30), strict=True):
+        assert "torchft:" not in format_summary(results)
+        results.put_clock(own._replace(seed=seed), "2mbit", Run(300, seconds, True))
+        results.put_clock(rival._replace(seed=seed), "2mbit", Run(500, 60, True))
+    row = "| 40, 50, 30 s | torchft: 60, 60, 60 s | 1.50 (1.20 to 2.00) | 1.20 |"
+    assert row in format_summary(results)
+    results.put_clock(own._replace(seed=seed), "2mbit", Run(480, 30, False))
+    assert "> 30 s | torchft: 60, 60, 60 s | unknown |" in format_summary(results)
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "run"), [(120, (101.5, 203, True)), (100, (100, 200, False))]
+)
+def test_the_clock_stops_where_the_curve_crosses(monkeypatch, num_steps, run):
+    now = [7]
+    monkeypatch.setattr("benchmarks.frontier.clock.time.monotonic", lambda: now[0])
+
+    def judge(step):
+        now[0] += 1000
+        return TARGET + (101.5 - step) / 100
+
+    def train():
+        for step in itertools.count(1):
+            now[0] += 2
+            yield lambda step=step: lambda: judge(step)
+
+    assert time_training(train(), num_steps) == pytest.approx(run)
 
 
 def test_a_loss_that_is_not_reached():
@@ -130,8 +165,8 @@ def test_a_run_is_judged_at_its_end_unless_it_diverges(loss, last):
 
 
 def test_a_trial_that_diverged_does_not_win(results):
-    sound, _, diverged = tune(results, DIAMOND, 400, 500, 600)
+    sound, *_, diverged = tune(results, DIAMOND, 400, *[600] * 6)
     results.put_curve(diverged, [(20, math.nan)])
     for trial in (sound, diverged):
         results.put_pace(trial, None, 0.1, 1000)
-    assert compute_time(DIAMOND, BATCH, None, results) == Time(40.0, False)
+    assert find_winner(DIAMOND, BATCH, None, results).trial == sound
