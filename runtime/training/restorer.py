@@ -11,7 +11,7 @@ from typing import Any
 
 import jax
 
-from diamond.dsl.vocabulary import Scheme, Text
+from diamond.dsl.vocabulary import Local, Scheme, Text
 from diamond.runtime.checkpoints import abstract_state, identity
 from diamond.runtime.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.checkpoints.leaves import name_leaves
@@ -130,6 +130,9 @@ class Restorer:
         meta, schedule, path = self.store.meta, self.schedule, self.store.run.path
         self._count_examples(step, saved_meta)
         if changes:
+            _check_messages(
+                step, _read_scheme(saved_meta, path), _read_scheme(meta, path)
+            )
             self.restarts_comparison = measures_differently(saved_meta, meta, path)
             self.progress.note("\n  ".join(["the scheme has changed:", *changes]))
         if step > schedule.total_steps:
@@ -197,6 +200,29 @@ class Restorer:
         state, paths = self.store.checkpoints.restore_changed(step, abstract, fallbacks)
         # Those parts derive from the initial parameters, and would pull the model back.
         return self.engine.reset_exchanges(state, paths) if paths else state
+
+
+def _check_messages(step: int, old: Scheme, new: Scheme) -> None:
+    """Refuses a timing that would apply a stored message twice, or not at all."""
+    rules = {block.axis: block.consistency for block in old.replicas}
+    for block in new.replicas:
+        pair = rules.get(block.axis), block.consistency
+        # Without a delay on one side, the rule's state does not fit and starts anew.
+        delayed = [rule for rule in pair if isinstance(rule, Local) and rule.delay]
+        if len({_list_in_flight(rule, step) for rule in delayed}) > 1:
+            raise SetupError(
+                f"cannot change the timing of `local` at step {step}, because other "
+                f"messages in flight over `{block.axis}` would be expected: resume "
+                "with the original setting up to a step at which both send, or choose "
+                "another output directory"
+            )
+
+
+def _list_in_flight(rule: Local, step: int) -> tuple[tuple[int, int], ...]:
+    """Returns when each message in flight after `step` steps left, and its fragment."""
+    gap = rule.every // rule.fragments
+    recent = range(max(step - rule.delay, 0) + 1, step + 1)
+    return tuple((n, n // gap % rule.fragments) for n in recent if n % gap == 0)
 
 
 def measures_differently(saved: Meta, current: Meta, run_dir: Path) -> bool:

@@ -94,3 +94,20 @@ def test_an_error_keeps_a_path_that_looks_like_a_flag(tmp_path) -> None:
     (tmp_path / "held--out" / "notes").mkdir(parents=True)
     with pytest.raises(SetupError, match="held--out is neither empty"):
         diamond.run(scheme(1), tmp_path / "held--out")
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D06")
+@pytest.mark.parametrize(("every", "old", "new"), [(2, 3, 4), (2, 4, 3), (4, 1, 3)])
+def test_a_delay_changes_only_where_no_message_is_lost_or_repeated(
+    tmp_path, every, old, new
+) -> None:
+    def train(steps, delay):
+        rule = f"consistency = local(every = {every}, delay = {delay}, progress = keep)"
+        return diamond.run(scheme(steps, clauses=rule), tmp_path, change=True)
+
+    train(5, old)
+    with pytest.raises(SetupError, match="messages in flight"):
+        train(12, new)
+    train(8, old)
+    assert train(12, new).steps == 12
