@@ -13,10 +13,11 @@ import contextlib
 import hashlib
 import json
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
+from diamond.dsl.vocabulary import Link
 from diamond.runtime import failures
 from diamond.runtime.failures import (
     DataError,
@@ -245,6 +246,12 @@ def gather_results(peers: Peers, function: Callable[[], Any]) -> list[Any]:
     with fail_together(peers):
         value = function()
     return peers.all_gather(value)
+
+
+def share_links(peers: Peers, links: Sequence[Link]) -> tuple[Link, ...]:
+    """Returns rank 0's links, by which all ranks must choose the same collectives."""
+    first = peers.all_gather([[x.axis, x.bandwidth, x.latency] for x in links])[0]
+    return tuple(Link(*fields) for fields in first)
 
 
 def check_same_settings(peers: Peers, settings: Mapping[str, str]) -> None:

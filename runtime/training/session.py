@@ -49,7 +49,11 @@ from diamond.runtime.policy.enforcement import limit_passes
 from diamond.runtime.privacy.budget import open_batches
 from diamond.runtime.privacy.sampling import Sampling, plan_sampling
 from diamond.runtime.processes import ALONE, Peers, placement
-from diamond.runtime.processes.peers import check_same_settings, fail_together
+from diamond.runtime.processes.peers import (
+    check_same_settings,
+    fail_together,
+    share_links,
+)
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.sums.build import make_passes
@@ -291,6 +295,7 @@ def open_session(
         # Compare before setting up devices, where a mismatch would fail obscurely.
         settings = describe_settings(scheme, data.fingerprint)
         check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
+        scheme = replace(scheme, hardware=share_links(peers, scheme.hardware))
         if not regime.is_on_host:
             placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
 

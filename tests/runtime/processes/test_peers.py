@@ -1,10 +1,12 @@
 import pytest
 
+from diamond.dsl.vocabulary import Link
 from diamond.runtime.failures import DataError, InvalidSchemeError, RunError, SetupError
 from diamond.runtime.processes.peers import (
     CoordinatedPeers,
     check_same_settings,
     fail_together,
+    share_links,
 )
 from tests.runtime.processes.stores import Texts, in_threads
 
@@ -115,6 +117,13 @@ def test_processes_that_were_given_the_same_go_on():
         together(lambda peers: check_same_settings(peers, {"a": "1"}))
         == [None] * NUMBER
     )
+
+
+def test_all_take_the_links_of_the_first():
+    def share(peers):
+        return share_links(peers, [Link("host", 2e6, 0.03)] * (peers.rank == 0))
+
+    assert together(share) == [(Link("host", 2e6, 0.03),)] * NUMBER
 
 
 def test_differences_are_told_to_all_by_name_and_process():
