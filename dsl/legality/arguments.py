@@ -118,6 +118,7 @@ def _check_local(local: Local, path: SchemePath) -> Iterator[Finding]:
             (*path, "progress"),
             expected="a `delay` of 1 step or more",
             help="add `delay`, or remove `progress`",
+            depends_on=((*path, "delay"),),
         )
     if every % num_fragments:
         yield Finding(

@@ -19,7 +19,7 @@ from diamond.compiler.program.estimates import (
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import load_filled
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Local, Scheme
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.open import convert_epochs
 from diamond.runtime.data.open_scheme import open_present_sites
@@ -115,7 +115,7 @@ class Pricer:
             scheme, _, source_map = load_filled(self._source, self._overrides, values)
             with source_map.locate_errors(), wrap_value_errors():
                 scheme, plan = self._plan(scheme)
-            _check_choice(plan, values)
+            _check_choice(scheme, plan, values)
             penalty = _estimate_penalty(scheme, values)
             _check_quota(scheme, _lengthen(plan, penalty))
         except (SchemeError, InvalidSchemeError) as error:
@@ -229,7 +229,7 @@ def _is_open(values: Values, prefix: str) -> bool:
     return any(f"{path}.".startswith(f"{prefix}.") for path in values)
 
 
-def _check_choice(plan: Plan, values: Values) -> None:
+def _check_choice(scheme: Scheme, plan: Plan, values: Values) -> None:
     """Raises `InvalidSchemeError` for values that would win because they look free."""
     for exchange in plan.exchanges:
         is_open = _is_open(values, f"replicas.{exchange.agreement.axis}.consistency")
@@ -237,7 +237,7 @@ def _check_choice(plan: Plan, values: Values) -> None:
             raise InvalidSchemeError(
                 f"{plan.steps:,} steps have fewer than {MIN_ROUNDS} such rounds"
             )
-        _check_timing(exchange, values)
+        _check_timing(scheme, exchange, values)
     axis = find_rows_axis(plan.axes)
     is_chosen = axis is not None and f"parallelism.{axis.name}" in values
     if is_chosen and plan.optimizer is not None and plan.optimizer.name == "adam":
@@ -249,14 +249,19 @@ def _check_choice(plan: Plan, values: Values) -> None:
             )
 
 
-def _check_timing(exchange: Exchange, values: Values) -> None:
+def _check_timing(scheme: Scheme, exchange: Exchange, values: Values) -> None:
     """Raises `InvalidSchemeError` for a chosen timing that no trial is like."""
-    rule = f"replicas.{exchange.agreement.axis}.consistency"
-    chosen = [f"{rule}.{name}" in values for name in ("every", "delay")]
+    rule = exchange.agreement.consistency
+    if not isinstance(rule, Local):
+        return
+    # What `vary` lists is the user's choice.
+    free = values.keys() - {domain.path for domain in scheme.vary}
+    path = f"replicas.{exchange.agreement.axis}.consistency"
+    chosen = [f"{path}.{name}" in free for name in ("every", "delay")]
     # Under `unsent = keep`, a pause of the link costs steps, since fewer values travel.
-    keeps_unsent = getattr(exchange.agreement.consistency, "unsent", None) == "keep"
-    least = exchange.every - 1 if keeps_unsent and all(chosen) else 0
-    if any(chosen) and not least <= exchange.delay <= exchange.every:
+    gap = rule.every // rule.fragments
+    least = gap - 1 if rule.unsent == "keep" and all(chosen) else 0
+    if any(chosen) and not least <= rule.delay <= gap:
         raise InvalidSchemeError("such a `delay` was never measured with this period")
 
 

@@ -104,7 +104,8 @@ def _list_options(holes: Sequence[Hole]) -> tuple[Values, ...]:
         clauses = paths["consistency"], paths["compression"]
         return tuple(dict(zip(clauses, x, strict=True)) for x in list_exchanges())
     choices = [[(hole.path, text) for text in _list_values(hole)] for hole in holes]
-    return tuple(filter(_has_short_delay, map(dict, itertools.product(*choices))))
+    options = map(dict, itertools.product(*choices))
+    return tuple(x for x in options if not is_free or _has_short_delay(x))
 
 
 def _has_short_delay(values: Values) -> bool:

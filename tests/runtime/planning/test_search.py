@@ -76,7 +76,8 @@ def test_a_full_link_is_fitted_to_the_bandwidth(monkeypatch):
         assert all(every == delay for every, delay, _ in timings)
         return timings[0]
 
-    assert fit("100 Gbit/s, 1 us")[2] == "0.125"
+    assert fit("100 Gbit/s, 1 us")[:2] == ("2", "2")
+    assert fit("1 Gbit/s, 30 ms") == ("32", "32", "0.125")
     assert fit("1 Mbit/s, 30 ms") == ("32", "32", "0.015625")
 
 
@@ -175,3 +176,29 @@ def test_a_reason_names_the_engine_if_it_is_another():
         return candidate._replace(runs=[run._replace(engine="actors")])
 
     assert explain(("none", "none"), change=on_actors).endswith("(--engine actors)")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rule", "lists", "timings"),
+    [
+        ("every = auto", ("[2]", "[8, 12]"), {("2", "8"), ("2", "12")}),
+        ("every = auto", ("[8]", "[1, 2]"), {("8", "1"), ("8", "2")}),
+        ("every = auto, fragments = 2", None, {("8", "3"), ("8", "4")}),
+        ("every = 4", None, {("1",), ("3",), ("4",)}),
+    ],
+)
+def test_the_timings_that_are_priced(monkeypatch, rule, lists, timings):
+    monkeypatch.setattr(decisions, "NUMBERS", {"every": [8], "delay": [1, 3, 4, 9]})
+    text = f"""{MLP} replicas over chip {{ }}
+    replicas over site {{
+      consistency = local({rule}, delay = auto, progress = keep, unsent = keep)
+      compression = tile_topk(bits = 1, feedback = false)
+    }}\n"""
+    if lists:
+        path = "replicas.site.consistency"
+        text += f"vary {{ {path}.every = {lists[0]}; {path}.delay = {lists[1]} }}"
+    source, overrides = Source("a", text), ["hardware.device=a100"]
+    check_fillable(source, overrides)
+    search = search_file(source, overrides, Path(), Goal())
+    assert {tuple(x.values.values()) for x in search.list_candidates()} == timings
