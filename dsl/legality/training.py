@@ -31,7 +31,6 @@ from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.dsl.vocabulary.tables import COMPRESSION, term_name
 from diamond.dsl.vocabulary.training import Call
-from diamond.dsl.vocabulary.traits import count_queued_rounds
 
 
 def check_optimizer_call(scheme: Scheme) -> Iterator[Finding]:
@@ -281,8 +280,8 @@ def check_overshoot(scheme: Scheme) -> Iterator[Finding]:
     if optimizer.name not in ADAM_OPTIMIZERS or not isinstance(b1, float) or b1 <= 0.8:
         return
     for phase, local in iter_phases(scheme, Local):
-        outer = local.outer
-        if count_queued_rounds(local) and isinstance(outer, Nesterov) and outer.lr > 1:
+        outer, is_busy = local.outer, local.delay >= max(local.every - 1, 1)
+        if is_busy and isinstance(outer, Nesterov) and outer.lr > 1:
             yield Finding(
                 "D212",
                 f"the rounds over `{phase.axis}` have an outer rate of {outer.lr}, "

@@ -86,6 +86,12 @@ def test_a_full_link_need_not_overshoot(change: str) -> None:
     assert not load_text(text, overrides=[change])[1]
 
 
+def test_a_step_less_of_delay_overshoots_too() -> None:
+    text = f"{MESH}replicas over site {{ include full_link }}"
+    warnings = load_text(text, overrides=["replicas.site.consistency.delay=4"])[1]
+    assert "D212" in [warning.code for warning in warnings]
+
+
 def test_settings_replace_whole_clauses_of_a_preset() -> None:
     assert included("include diloco") == Replicas(
         "site", consistency=Local(every=500, outer=Nesterov())
