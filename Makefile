@@ -101,8 +101,8 @@ frontier: $(STAMP)
 	$(PIP) install --quiet --no-build-isolation -e '.[frontier]'
 	$(BIN)/python -m benchmarks.frontier tune
 	$(BIN)/python -m benchmarks.frontier paces
-	$(BIN)/python -m benchmarks.frontier repeat --batch 16
-	$(BIN)/python -m benchmarks.frontier clock --batch 16
+	$(BIN)/python -m benchmarks.frontier repeat
+	$(BIN)/python -m benchmarks.frontier clock
 	$(BIN)/python -m benchmarks.frontier report
 
 format: $(STAMP)

@@ -111,9 +111,12 @@ def _time_steps(
 
 def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) -> None:
     """Runs Diamond and its best rival in turns, since the cores drift."""
-    for seed, (ours, batch), rate in itertools.product(FRESH_SEEDS, entries, rates):
-        pair = None if ours.method else tuning.find_pair(ours, batch, rate, results)
-        for time in (pair or ())[:: -1 if seed % 2 else 1]:
+    own = [each for each, batch in entries if not each.method and batch == BATCHES[0]]
+    for seed, ours, rate in itertools.product(FRESH_SEEDS, own, rates):
+        pair = tuning.find_pair(ours, BATCHES[0], rate, results)
+        if pair is None:
+            raise SystemExit(f"{ours.name} or a rival lacks `tune` or `paces`")
+        for time in pair[:: -1 if seed % 2 else 1]:
             trial = time.trial._replace(seed=seed)
             if results.get_clock(trial, rate) is None:
                 steps = math.ceil(MARGIN * time.steps)

@@ -34,8 +34,10 @@ def time_training(training: Iterable[Snapshot], num_steps: int) -> Run:
         if 2 * step >= num_steps and (num_steps - step) % SPACING == 0:
             judge = functools.cache(snapshot())
             copies.append((step, time.monotonic() - started, judge))
-    # The loss of a moving average falls steadily enough for a bisection.
-    index = bisect.bisect_left(copies, True, key=lambda copy: copy[2]() <= TARGET)
+    found = bisect.bisect_left(copies, True, key=lambda copy: copy[2]() <= TARGET)
+    # The loss rises and falls within a period, so it may have crossed a little earlier.
+    earlier = range(max(found - 4, 0), found)
+    index = next((n for n in earlier if copies[n][2]() <= TARGET), found)
     if index in (0, len(copies)):
         step, seconds, _ = copies[-1 if index else 0]
         return Run(step, seconds, is_reached=index == 0)

@@ -49,9 +49,6 @@ def main() -> None:
     share_cache(peers)
     state = session.program.init(jax.random.key(scheme.train.seed))
     compile_steps(session)
-    jax.block_until_ready(state)
-    peers.all_gather(None)
-
     contest = Contest(scheme, scheme.model, session.data, session.task)
     snapshot = contest.make_snapshot(session.plan)
 
@@ -67,10 +64,14 @@ def main() -> None:
             loss = metrics["loss"]
             yield functools.partial(snapshot, state)
 
+    steps = train()
+    training = itertools.chain([next(steps)], steps)  # Neither side's first is timed.
+    jax.block_until_ready(state)
+    peers.all_gather(None)
     if arguments.stop and peers.rank == 0:
-        print(json.dumps(time_training(train(), arguments.stop)), flush=True)
+        print(json.dumps(time_training(training, arguments.stop)), flush=True)
     else:
-        collections.deque(itertools.islice(train(), arguments.stop), maxlen=0)
+        collections.deque(itertools.islice(training, arguments.stop), maxlen=0)
     jax.block_until_ready(state)  # The others may still need what is being sent.
     peers.all_gather(None)
 

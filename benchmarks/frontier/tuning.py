@@ -15,6 +15,7 @@ from functools import partial
 from typing import NamedTuple
 
 from benchmarks.frontier.contenders import (
+    BATCHES,
     CONTENDERS,
     FIRST_OUTER_LR,
     FRESH_SEEDS,
@@ -113,7 +114,7 @@ def find_pair(
 
 def iter_repeats(contender: Contender, batch: int, results: Results) -> Iterator[Trial]:
     """Yields tuned synchronous training with the seeds that are run by the clock."""
-    if contender.method == "ddp":
+    if contender.method == "ddp" and batch == BATCHES[0]:
         for trial, _ in list_tuned(contender, batch, results):
             yield from (trial._replace(seed=seed) for seed in FRESH_SEEDS)
 
