@@ -37,6 +37,7 @@ from benchmarks.frontier.contenders import (
     Trial,
     make_first_trial,
 )
+from benchmarks.frontier.meter import watch_machine
 from benchmarks.frontier.paces import clock_run, measure_paces
 from benchmarks.frontier.report import PLOT, draw, format_tables
 from benchmarks.frontier.results import Results
@@ -45,6 +46,7 @@ Entries = Sequence[tuple[Contender, int]]
 BY_RATE = {rate or "unlimited": rate for rate in RATES}
 # A run by the clock has so many times the steps that its tuning took.
 MARGIN = 1.2
+DISTURBED = "not kept, since a hypervisor took the cores: repeat the command"
 
 
 def main() -> None:
@@ -104,9 +106,11 @@ def _time_steps(
             missing = [r for r in rates if not results.get_pace(*trial[:3], r)]
             if not missing:
                 continue
+            was_calm = watch_machine()
             for pace in measure_paces(trial.overrides, contender.method, missing):
-                results.put_pace(trial, *pace)
-                _show(trial, pace)
+                if is_kept := was_calm():
+                    results.put_pace(trial, *pace)
+                _show(trial, pace, "" if is_kept else DISTURBED)
 
 
 def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) -> None:
@@ -119,10 +123,11 @@ def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) 
         for time in pair[:: -1 if seed % 2 else 1]:
             trial = time.trial._replace(seed=seed)
             if results.get_clock(trial, rate) is None:
-                steps = math.ceil(MARGIN * time.steps)
+                steps, was_calm = math.ceil(MARGIN * time.steps), watch_machine()
                 run = clock_run(trial.overrides, trial.contender.method, rate, steps)
-                results.put_clock(trial, rate, run)
-                _show(trial, rate, run)
+                if is_kept := was_calm():
+                    results.put_clock(trial, rate, run)
+                _show(trial, rate, run, "" if is_kept else DISTURBED)
 
 
 def _show(trial: Trial, *values: object) -> None:

@@ -7,6 +7,7 @@ process that reads the lines and shapes the links.
 import json
 import time
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 # A rate is timed for this many seconds, and for at least `MIN_PERIODS`.
@@ -15,6 +16,9 @@ SECONDS, MIN_PERIODS = 4.0, 2
 LONG = 10.0
 # The share of such a period that may have passed before the links had their rate.
 MAX_HEAD_START = 0.02
+# A timing counts only if a hypervisor took less than this share of the cores meanwhile.
+MAX_STOLEN = 0.03
+STAT = Path("/proc/stat")
 
 
 class Mark(NamedTuple):
@@ -29,6 +33,23 @@ class Mark(NamedTuple):
     step: int
     clock: float
     sent: int
+
+
+def watch_machine() -> Callable[[], bool]:
+    """Returns what tells whether the cores were this machine's since its last call."""
+
+    def read_ticks() -> tuple[int, int]:
+        *others, stolen = map(int, STAT.read_text().split()[1:9])
+        return stolen, stolen + sum(others)
+
+    last = read_ticks()
+
+    def was_calm() -> bool:
+        nonlocal last
+        before, last = last, read_ticks()
+        return last[0] - before[0] <= MAX_STOLEN * (last[1] - before[1])
+
+    return was_calm
 
 
 def print_step(step: int) -> None:

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from benchmarks.frontier import paces
+from benchmarks.frontier import meter, paces
 from benchmarks.frontier.contest import scheme_of
 from benchmarks.frontier.meter import Mark, read_marks, time_periods
 from tests.helpers.machines import needs_network
@@ -87,3 +87,14 @@ def test_a_step_takes_at_least_what_its_bytes_and_a_round_trip_take():
     # Each of two hosts sends as many values as the model has.
     assert pace.sent > 4 * 11_000
     assert pace.seconds > 8 * pace.sent / 2e6 and pace.seconds > 0.06
+
+
+def test_a_timing_counts_only_while_the_cores_are_not_stolen(tmp_path, monkeypatch):
+    monkeypatch.setattr(meter, "STAT", tmp_path / "stat")
+    verdicts = []
+    meter.STAT.write_text("cpu 900 0 0 0 0 0 0 900 0 0")
+    was_calm = meter.watch_machine()
+    for user, stolen in [(1880, 920), (2780, 1020), (3780, 1020)]:
+        meter.STAT.write_text(f"cpu {user} 0 0 0 0 0 0 {stolen} 0 0")
+        verdicts.append(was_calm())
+    assert verdicts == [True, False, True]
