@@ -24,6 +24,7 @@ COMPILED = {
     "exchange.consistency.elastic:ElasticState": "centre is_left",
     "exchange.consistency.local:LocalState": "anchor outer correction",
     "exchange.consistency.pipelined:PipelinedState": "means",
+    "exchange.consistency.queued:QueuedState": "ahead changes",
     "exchange.consistency.stale_synchronous:StaleSynchronousState": (
         "clock wait gradients"
     ),
@@ -46,7 +47,7 @@ REFERENCE = {
     "compression.powersgd:PowerSgdState": "q error",
     "compression.topk:LeafResidual": "error",
     "consistency.elastic:ElasticState": "centre is_old",
-    "consistency.local:LocalState": "anchor momentum sent left drift",
+    "consistency.local:LocalState": "anchor momentum sent left drift changes",
     "consistency.pipelined:Queue": "means",
     "consistency.stale_synchronous:Backlog": "pending wait",
     "consistency.versions:Versions": "past",
