@@ -14,7 +14,7 @@ from benchmarks.frontier.contenders import (
     TARGET,
     Contender,
 )
-from benchmarks.frontier.results import FILE, Results
+from benchmarks.frontier.results import FILE, Outcome, Results
 from benchmarks.frontier.tuning import find_pair, find_winner, iter_repeats, list_tuned
 
 PLOT = FILE.with_suffix(".svg")
@@ -26,13 +26,10 @@ MISSING = "not measured"
 def format_summary(results: Results) -> str:
     """Returns the tables of the manual: the runs by the clock, and computed times."""
     head = ["optimizer", "rate", "Diamond", "best rival", "lead", "steps"]
-    tables = (
-        _format_table(head, _list_clocks(results)),
-        _format_table(
-            ["batch", "contender", *RATE_NAMES.values()], _list_times(results)
-        ),
-    )
-    return "\n\n".join(tables)
+    clocks = list(_list_clocks(results))
+    tables = [_format_table(head, clocks)] if clocks else []
+    head = ["batch", "contender", "steps", *RATE_NAMES.values()]
+    return "\n\n".join([*tables, _format_table(head, _list_times(results))])
 
 
 def format_tables(results: Results) -> str:
@@ -98,17 +95,23 @@ def _list_times(results: Results) -> Iterator[list[object]]:
     for contender, batch in _iter_entries(results):
         times = [find_winner(contender, batch, rate, results) for rate in RATES]
         cells = (_format_count(t.seconds, t.is_bound) if t else MISSING for t in times)
-        yield [batch, contender.title, *cells]
+        steps = (_format_steps(x) for _, x in list_tuned(contender, batch, results))
+        yield [batch, contender.title, ", ".join(steps), *cells]
+
+
+def _format_steps(outcome: Outcome) -> str:
+    steps, _, last_step = outcome
+    return _format_count(min(steps, last_step), last_step < steps)
 
 
 def _list_factors(results: Results) -> Iterator[list[object]]:
     for contender, batch in _iter_entries(results):
-        for trial, (steps, _, last) in list_tuned(contender, batch, results):
+        for trial, outcome in list_tuned(contender, batch, results):
             paces = [results.get_pace(*trial[:3], rate) for rate in RATES]
             yield [
                 *(batch, contender.title, trial.setting.name, trial.lr, trial.momentum),
                 trial.outer_lr or "",
-                _format_count(min(steps, last), last < steps),
+                _format_steps(outcome),
                 f"{paces[-1][1] / 1e3:,.1f}" if paces[-1] else "",
                 *(f"{pace[0]:.3g}" if pace else "" for pace in paces),
             ]

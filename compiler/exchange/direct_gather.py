@@ -29,7 +29,7 @@ def compile_with_direct_gathers(
     is_on_cpus = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
     if not is_on_cpus or not uses_gloo():
         return compile_traced(traced, mesh)
-    by_names = {(axis.name,): axis for axis in axes}
+    by_names: dict[tuple[str, ...], MeshAxis] = {(axis.name,): axis for axis in axes}
 
     def replace_gather(
         num_bytes: int, names: tuple[str, ...]

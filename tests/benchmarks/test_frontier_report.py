@@ -110,7 +110,9 @@ def test_the_best_rival_is_found_among_all(results):
     _, rival = meet_rivals(results)
     # torchft gave up after 90 seconds, which counts as if it had arrived.
     assert (rival.trial.contender, rival.seconds) == (TORCHFT, pytest.approx(90))
-    assert "| torchft, AdamW | not measured | > 90 |" in format_tables(results)
+    assert "| torchft, AdamW | > 900, > 1,000 | not measured | > 90 |" in format_tables(
+        results
+    )
 
 
 def test_the_lead_is_by_the_clock_on_seeds_that_chose_nothing(results):

@@ -68,6 +68,7 @@ def test_a_full_link_is_fitted_to_the_bandwidth(monkeypatch):
     text = MLP + "replicas over site { include full_link }\nreplicas over chip { }"
     paths = "consistency.every", "consistency.delay", "compression.density"
     holes = [f"replicas.site.{path}=auto" for path in paths]
+    holes.append("train.steps=2000")  # Or all would round up to the same three rounds.
 
     def fit(link):
         overrides = [*holes, f"hardware.site={link}", "hardware.device=a100"]
