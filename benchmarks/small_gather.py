@@ -7,19 +7,15 @@ until all have the result.
 """
 
 import argparse
-import contextlib
 import functools
 import statistics
-import sys
 
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from benchmarks import network
 from benchmarks.frontier.diamond_steps import join_hosts
-from benchmarks.frontier.paces import shape_links
-from benchmarks.prediction.collectives import make_collective, time_once
+from benchmarks.prediction.collectives import become_host, make_collective, time_once
 from diamond.compiler.compat import compile_traced
 from diamond.compiler.exchange.direct_gather import compile_with_direct_gathers
 from diamond.compiler.plan import MeshAxis, Message
@@ -31,24 +27,10 @@ REPEATS = 9
 def main() -> None:
     """Starts itself on every host."""
     parser = argparse.ArgumentParser("python -m benchmarks.small_gather")
-    parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument("--bytes", type=int, default=1000, help="from each host")
-    parser.add_argument("--rate", type=float, default=10e6, help="bits a second")
-    parser.add_argument("--latency", type=float, default=0.03, help="seconds one way")
-    parser.add_argument("--is-host", action="store_true", help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
-    axis = MeshAxis("host", arguments.hosts, False, arguments.rate, arguments.latency)
-    if arguments.is_host:
+    if host := become_host(parser, __spec__.name, num_hosts=4):
+        axis, arguments = host
         _print_times(axis, arguments.bytes)
-        return
-    command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--is-host"]
-    with contextlib.ExitStack() as stack:
-        net = stack.enter_context(network.opened(axis.size))
-        shape_links(net, f"{arguments.rate:f}bit")
-        for host in net.hosts:
-            stack.enter_context(network.relayed(host, network.Line(arguments.latency)))
-        if any(network.run_on(net, command)):
-            sys.exit("a host has failed; see above")
 
 
 def _print_times(axis: MeshAxis, num_bytes: int) -> None:

@@ -38,19 +38,31 @@ REPEATS = 3
 def main() -> None:
     """Starts itself on every host."""
     parser = argparse.ArgumentParser("python -m benchmarks.prediction.collectives")
-    parser.add_argument("--hosts", type=int, default=2)
-    parser.add_argument("--rate", type=float, default=10e6, help="bits a second")
-    parser.add_argument("--latency", type=float, default=0.03, help="seconds one way")
     parser.add_argument(
         "--seconds", type=float, default=1.0, help="for the bytes alone"
     )
+    if host := become_host(parser, __spec__.name, num_hosts=2):
+        axis, arguments = host
+        _print_times(axis, arguments.seconds * arguments.rate / 8)
+
+
+def become_host(
+    parser: argparse.ArgumentParser, module: str, num_hosts: int
+) -> tuple[MeshAxis, argparse.Namespace] | None:
+    """Runs a module again on each host of a network, whose options it adds.
+
+    Returns:
+        On a host, the network's axis and the arguments. Otherwise None, once all end.
+    """
+    parser.add_argument("--hosts", type=int, default=num_hosts)
+    parser.add_argument("--rate", type=float, default=10e6, help="bits a second")
+    parser.add_argument("--latency", type=float, default=0.03, help="seconds one way")
     parser.add_argument("--is-host", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     axis = MeshAxis("host", arguments.hosts, False, arguments.rate, arguments.latency)
     if arguments.is_host:
-        _print_times(axis, arguments.seconds * arguments.rate / 8)
-        return
-    command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--is-host"]
+        return axis, arguments
+    command = [sys.executable, "-m", module, *sys.argv[1:], "--is-host"]
     with contextlib.ExitStack() as stack:
         net = stack.enter_context(network.opened(axis.size))
         shape_links(net, f"{arguments.rate:f}bit")
@@ -58,6 +70,7 @@ def main() -> None:
             stack.enter_context(network.relayed(host, network.Line(arguments.latency)))
         if any(network.run_on(net, command)):
             sys.exit("a host has failed; see above")
+    return None
 
 
 def make_collective(kind: str, size: int) -> Callable[[jax.Array], jax.Array]:
