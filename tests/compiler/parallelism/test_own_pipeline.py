@@ -368,6 +368,10 @@ def decayed_whole(model: Any, batch: Any) -> jax.Array:
     return squares(model, batch) + sum(jnp.sum(weight**2) for weight in weights)
 
 
+def prying(model: Any, batch: Any) -> jax.Array:
+    return squares(model, batch) * len(vars(model))
+
+
 def doubled(model: Any, batch: Any) -> jax.Array:
     return squares(model, batch) + squares(model, batch)
 
@@ -390,7 +394,8 @@ def mapped(model: Any, batch: Any) -> jax.Array:
     ("loss", "words"),
     [
         (decayed, "your loss reads `head` of the model"),
-        (decayed_whole, "your loss fails"),
+        (decayed_whole, "your loss reads the parameters"),
+        (prying, "your loss fails with TypeError"),
         (doubled, "your loss calls the model more than once"),
         (uncalled, "your loss does not call the model"),
         (mapped, "your loss calls the model inside a JAX transformation"),

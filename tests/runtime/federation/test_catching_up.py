@@ -12,6 +12,7 @@ from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.federation import join
 from diamond.runtime.islands.rounds.member import RoundMember
+from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
 from tests.helpers.studies import PATIENCE, Consortium, kill, write_scheme
 
 pytestmark = pytest.mark.slow
@@ -47,6 +48,8 @@ class Absence:
         self.states, self.sent, self.site = defaultdict(dict), [], study.num_sites - 1
         may_return = threading.Event()
         has_left = []
+        # A quorum waits for as long as a usual round, so load would make a site late.
+        monkeypatch.setattr(StragglerPolicy, "timeout", PATIENCE)
 
         def spy(cls, name, before):
             method = getattr(cls, name)
@@ -175,6 +178,42 @@ def test_a_return_costs_the_others_no_step(tmp_path, monkeypatch, clauses, sits_
     rounds = {x["step"]: x for x in map(json.loads, lines) if x["event"] == "met"}
     assert list(map(len, rounds[back + 2]["losses"])) == [2, 2, 0 if sits_out else 2]
     assert list(map(len, rounds[back + 4]["losses"])) == [2, 2, 2]
+
+
+@pytest.mark.parametrize("released", [10, None], ids=["in the middle", "to the end"])
+def test_a_site_that_a_quorum_left_behind_gets_the_model(
+    tmp_path, monkeypatch, released
+):
+    text = write_scheme(CASES["quorum"][0], sites=3, model=MLP)
+    study, train_round = (
+        Consortium(tmp_path, text, monkeypatch),
+        RoundMember._train_round,
+    )
+    is_held, may_go_on = threading.Event(), threading.Event()
+
+    def hold(member, given):
+        if (given.rank, given.step) == (2, 6):
+            is_held.set()
+            may_go_on.wait(PATIENCE)
+        elif given.step == 6:
+            is_held.wait(PATIENCE)
+        elif given.step == released:
+            may_go_on.set()
+        is_last = given.step == 14
+        train_round(member, given)
+        if is_last:
+            may_go_on.set()
+
+    def wait(_):
+        return 0.0 if is_held.is_set() and not may_go_on.is_set() else PATIENCE
+
+    monkeypatch.setattr(RoundMember, "_train_round", hold)
+    monkeypatch.setattr(StragglerPolicy, "timeout", property(wait))
+    study.train()
+    lines = (study.run_dir / "events.jsonl").read_text().splitlines()
+    late = [x for x in map(json.loads, lines) if x["event"] == "late"]
+    assert (late[0]["place"], late[0]["step"]) == (2, 6)
+    study.assert_all_have_the_model_of(study.run_dir)
 
 
 def test_a_site_keeps_its_optimizer_and_its_policy(tmp_path, monkeypatch):
