@@ -5,7 +5,11 @@ modules inside the functions that need them.
 """
 
 import os
+from collections.abc import Sequence
 from typing import Any
+
+import jax
+from jax.sharding import NamedSharding
 
 
 def count_tpu_hosts() -> int:
@@ -91,3 +95,19 @@ def bind_cpu_collectives(ip: str) -> None:
 
     # JAX has no setting for the address, so replace its CPU client factory.
     backend.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
+
+
+def copy_within_process(
+    array: jax.Array, sharding: NamedSharding, devices: Sequence[jax.Device]
+) -> jax.Array:
+    """Copies this process's shards to its `devices` in a mesh of the same shape.
+
+    `jax.device_put` would take that for a transfer between processes. Given one shard
+    at a time, it spends several times as long in Python as the copy takes.
+    """
+    from jax._src.interpreters import pxla
+
+    source: Any = array
+    copy = pxla.batched_device_put(source.aval, sharding, source._arrays, devices)
+    assert isinstance(copy, jax.Array)
+    return copy

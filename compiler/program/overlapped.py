@@ -13,7 +13,7 @@ The rest of a queued rule's state is on the twins too, because that rule runs th
 """
 
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from typing import NamedTuple, TypeVar
 
 import jax
@@ -21,6 +21,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Compiled
 
+from diamond.compiler.compat_processes import copy_within_process
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -202,16 +203,12 @@ class OverlappedExecutables(Executables):
 
     def _transfer(self, tree: Tree, target: Mesh) -> Tree:
         """Copies arrays from the other mesh to `target`, keeping their specs."""
-        source = self._mesh if target is self._twin_mesh else self._twin_mesh
-        twins = dict(zip(source.devices.flat, target.devices.flat, strict=True))
+        devices = target.local_devices
+        make_sharding = cache(lambda spec: NamedSharding(target, spec))
 
         def copy(x: jax.Array) -> jax.Array:
             assert isinstance(x.sharding, NamedSharding)
-            sharding = NamedSharding(target, x.sharding.spec)
-            # Copying shard by shard keeps every transfer within the process.
-            shards = x.addressable_shards
-            copies = [jax.device_put(s.data, twins[s.device]) for s in shards]
-            return jax.make_array_from_single_device_arrays(x.shape, sharding, copies)
+            return copy_within_process(x, make_sharding(x.sharding.spec), devices)
 
         return jax.tree.map(copy, tree)
 

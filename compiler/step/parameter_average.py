@@ -22,6 +22,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from diamond.compiler.step.frozen import FrozenLeaves
 from diamond.compiler.step.shared_arrays import copy_shared, mark_shared
@@ -82,7 +83,7 @@ class ParameterAverage:
         """
         average, _ = self._frozen.split(average)
         trained, frozen = self._frozen.split(params)
-        average = self._update(copy_shared(average), trained, jnp.int32(step))
+        average = self._update(copy_shared(average), trained, np.int32(step))
         return self._frozen.join(average, mark_shared(frozen))
 
     def _blend(self, average: Params, params: Params, step: jax.Array) -> Params:
