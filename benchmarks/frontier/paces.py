@@ -169,9 +169,8 @@ def start_hosts(
         net = stack.enter_context(network.opened(axis.size))
         shape_links(net, rate)
         if rate is not None and delay_ms:
-            # A frame passes the lines of two hosts, and each adds half its round trip.
             for host in net.hosts:
-                stack.enter_context(network.relayed(host, network.Line(delay_ms / 1e3)))
+                stack.enter_context(network.delayed(host, delay_ms / 1e3))
         jobs = stack.enter_context(
             network.started(net, command, stdout=subprocess.PIPE)
         )

@@ -6,6 +6,7 @@ from benchmarks.network.disks import find_home as find_home
 from benchmarks.network.jobs import run_on as run_on
 from benchmarks.network.jobs import started as started
 from benchmarks.network.lines import Line as Line
+from benchmarks.network.lines import delayed as delayed
 from benchmarks.network.lines import relayed as relayed
 from benchmarks.network.links import Host as Host
 from benchmarks.network.links import Network as Network

@@ -20,12 +20,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.network.links import Host, NetworkError, open_gap
+from benchmarks.network.links import Host, NetworkError, bypass_gap, open_gap
 
 NAMESPACES = Path("/run/netns")
 # From Linux's headers; Python 3.11 names none of them.
 CLONE_NEWNET, ETH_P_ALL = 0x40000000, 3
-SOL_PACKET, PACKET_VNET_HDR = 263, 15
+SOL_PACKET, PACKET_VNET_HDR, PACKET_IGNORE_OUTGOING = 263, 15, 23
 SO_SNDBUFFORCE, SO_RCVBUFFORCE = 32, 33
 BUFFER_BYTES, LARGEST_FRAME = 64 << 20, 1 << 17
 # Offsets in what a socket reads: a header about offloads, Ethernet's, and then IP's.
@@ -77,38 +77,61 @@ def relayed(host: Host, line: Line) -> Iterator[Line]:
         with opened(hosts=2) as network, relayed(network.hosts[1], Line(0.1)) as line:
             line.is_cut = True
     """
+    with _forwarding(host, open_gap(host), line, carries_outbound=True):
+        yield line
+
+
+@contextlib.contextmanager
+def delayed(host: Host, seconds: float) -> Iterator[None]:
+    """Delays all that a host receives. After the block, the link leads nowhere.
+
+    With all hosts delayed, a frame passes one thread, where lines would cost it two.
+    The threads take their processor time from the hosts that are being timed.
+    """
+    devices = open_gap(host)
+    bypass_gap(host, *devices)
+    with _forwarding(host, devices, Line(2 * seconds), carries_outbound=False):
+        yield
+
+
+@contextlib.contextmanager
+def _forwarding(
+    host: Host, devices: tuple[str, str], line: Line, *, carries_outbound: bool
+) -> Iterator[None]:
     # A thread that has entered a namespace is of no further use.
     with ThreadPoolExecutor(1) as visitor:
-        near, far = visitor.submit(_open_sockets, host).result()
-    ended = threading.Event()
+        opening = visitor.submit(_open_sockets, host, devices, carries_outbound)
+    (near, far), ended = opening.result(), threading.Event()
     with near, far, ThreadPoolExecutor(2) as threads:
-        directions = [
-            threads.submit(_forward, near, far, line, False, ended),
-            threads.submit(_forward, far, near, line, True, ended),
-        ]
+        directions = [threads.submit(_forward, far, near, line, True, ended)]
+        if carries_outbound:
+            directions.append(threads.submit(_forward, near, far, line, False, ended))
         try:
-            yield line
+            yield
         finally:
             ended.set()
             for direction in directions:
                 direction.result()
 
 
-def _open_sockets(host: Host) -> list[socket.socket]:
+def _open_sockets(
+    host: Host, devices: tuple[str, str], carries_outbound: bool
+) -> list[socket.socket]:
     """Moves this thread into the switch, and opens both sides of a gap in a link."""
-    devices = open_gap(host)
     with (NAMESPACES / host.port[0]).open() as space:
         if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), CLONE_NEWNET):
             reason = os.strerror(ctypes.get_errno())
             raise NetworkError(f"cannot enter {host.port[0]}: {reason}")
     sockets = []
-    for device in devices:
+    for device, listens in zip(devices, (carries_outbound, True), strict=True):
         end = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
         # A veth leaves segments uncut and checksums open, and this header says so.
         end.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
+        # It would otherwise also read what bypasses it.
+        end.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)
         for option in (SO_SNDBUFFORCE, SO_RCVBUFFORCE):
             end.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
-        end.bind((device, ETH_P_ALL))
+        end.bind((device, ETH_P_ALL if listens else 0))
         sockets.append(end)
     return sockets
 

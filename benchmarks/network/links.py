@@ -217,6 +217,15 @@ def open_gap(host: Host) -> tuple[str, str]:
     return port, line
 
 
+def bypass_gap(host: Host, port: str, line: str) -> None:
+    """Lets the kernel carry what the host sends across a gap of `open_gap`."""
+    tc = "tc", "-n", host.port[0]
+    _run(*tc, "qdisc", "add", "dev", port, "ingress")
+    every_frame = "u32", "match", "u32", "0", "0"
+    action = "action", "mirred", "egress", "redirect", "dev", line
+    _run(*tc, "filter", "add", "dev", port, "ingress", *every_frame, *action)
+
+
 def _set(space: str, device: str, *words: str) -> None:
     _run("ip", "-n", space, "link", "set", "dev", device, *words)
 

@@ -9,7 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.network import Line, confine, find_home, jobs, links, names, relayed
+from benchmarks.network import (
+    Line,
+    confine,
+    delayed,
+    find_home,
+    jobs,
+    links,
+    names,
+    relayed,
+)
 from benchmarks.network.__main__ import main
 from tests.helpers.machines import needs_network
 
@@ -125,6 +134,22 @@ def test_a_line_delays_drops_inbound_connections_and_is_cut_silently():
         assert _knock(site, center, 60)[0] == "ConnectionRefusedError"
         line.allowance = 1  # the question passes, and the answer does not
         assert _knock(site, center, 0.3)[0] == "TimeoutError"
+
+
+@needs_network
+def test_delayed_hosts_wait_both_ways_and_get_every_frame_once():
+    with (
+        links.opened(hosts=2, rate="10mbit") as network,
+        delayed(network.hosts[0], 0.05),
+        delayed(network.hosts[1], 0.05),
+    ):
+        receiver, sender = network.hosts
+        _knock(sender, receiver, 60)  # The first also waits for an address.
+        error, seconds = _knock(sender, receiver, 60)
+        assert (error, seconds >= 0.1) == ("ConnectionRefusedError", True)
+        assert jobs.run_on(network, [sys.executable, "-c", SEND]) == [0, 0]
+        assert PAYLOAD < receiver.traffic().received < 1.5 * PAYLOAD
+        assert sender.traffic().received < 0.1 * PAYLOAD
 
 
 @needs_network
