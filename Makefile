@@ -103,6 +103,7 @@ frontier: $(STAMP)
 	$(BIN)/python -m benchmarks.frontier paces
 	$(BIN)/python -m benchmarks.frontier repeat
 	$(BIN)/python -m benchmarks.frontier clock
+	$(BIN)/python -m benchmarks.frontier slowdown
 	$(BIN)/python -m benchmarks.frontier report
 
 format: $(STAMP)

@@ -4,6 +4,7 @@
     python -m benchmarks.frontier paces [CONTENDER ...]   # step times; needs root
     python -m benchmarks.frontier repeat                  # synchronous, fresh seeds
     python -m benchmarks.frontier clock [CONTENDER ...]   # beside its rival; needs root
+    python -m benchmarks.frontier slowdown                # by a thin link; needs root
     python -m benchmarks.frontier report                  # the tables and the picture
 
 Results are kept in `docs/frontier.jsonl`, and what is there is not measured again:
@@ -38,7 +39,7 @@ from benchmarks.frontier.contenders import (
     make_first_trial,
 )
 from benchmarks.frontier.meter import watch_machine
-from benchmarks.frontier.paces import clock_run, measure_paces
+from benchmarks.frontier.paces import clock_run, measure_paces, measure_slowdown
 from benchmarks.frontier.report import PLOT, draw, format_tables
 from benchmarks.frontier.results import Results
 
@@ -68,6 +69,8 @@ def main() -> None:
             _train(entries, tuning.iter_repeats, results)
         case "clock":
             _time_runs(entries, rates, results)
+        case "slowdown":
+            _compare_steps(entries, rates)
         case "report":
             draw(results, PLOT)
             print(format_tables(results))
@@ -130,6 +133,17 @@ def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) 
                 _show(trial, rate, run, "" if is_kept else DISTURBED)
 
 
+def _compare_steps(entries: Entries, rates: Sequence[str | None]) -> None:
+    """Prints how much each of Diamond's exchanges is slowed by its own link."""
+    for ours, batch in entries:
+        if ours.method or batch != BATCHES[0]:
+            continue
+        for setting, rate in zip(ours.settings[batch], RATES[1:], strict=True):
+            if rate and rate in rates:
+                trial = make_first_trial(ours, batch)._replace(setting=setting)
+                _show(trial, rate, measure_slowdown(trial.overrides, rate))
+
+
 def _show(trial: Trial, *values: object) -> None:
     contender, batch, setting, *numbers = trial
     print(contender.name, batch, setting.name, *numbers, *values, flush=True)
@@ -141,7 +155,7 @@ def _parse_arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    stages = "tune", "paces", "repeat", "clock", "report"
+    stages = "tune", "paces", "repeat", "clock", "slowdown", "report"
     parser.add_argument("what", choices=stages)
     parser.add_argument("contenders", nargs="*", choices=[*BY_NAME, []], metavar="NAME")
     parser.add_argument(

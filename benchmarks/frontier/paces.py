@@ -14,11 +14,12 @@ import os
 import pickle
 import re
 import select
+import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from benchmarks import network
@@ -26,6 +27,7 @@ from benchmarks.frontier.clock import Run
 from benchmarks.frontier.contest import open_contest, scheme_of
 from benchmarks.frontier.meter import read_marks, time_periods
 from benchmarks.frontier.torch_reading import read_recipe
+from benchmarks.interleave import Ratio, summarize
 from benchmarks.network.counters import LINK, queued
 from diamond.compiler.program.overlap_plan import has_delayed_means
 from diamond.dsl.vocabulary import Scheme, list_phases
@@ -41,6 +43,7 @@ BURST_BYTES = 1600
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 PAUSE = 1.0
 DELAY_MS = 30
+SLOWDOWN_PAIRS = 5
 
 
 class Pace(NamedTuple):
@@ -99,6 +102,38 @@ def measure_paces(
                     steps = last.step - first.step
                     seconds, sent = last.clock - first.clock, last.sent - first.sent
                     yield Pace(rate, seconds / steps, sent / steps)
+
+
+def measure_slowdown(overrides: Sequence[str], rate: str) -> Ratio:
+    """Compares Diamond's step at a rate with its step without limit and delay.
+
+    The cores drift by more than the two differ. So both trainings are started, and
+    each is stopped during the other's turn.
+    """
+    scheme = scheme_of("ddp", overrides)
+    with contextlib.ExitStack() as stack:
+        command = stack.enter_context(_prepare(overrides, None))
+
+        def start(rate: str | None) -> Callable[[], float]:
+            hosts = start_hosts(scheme, command, rate, DELAY_MS)
+            net, output = stack.enter_context(hosts)
+            marks = read_marks(output, find_period(scheme), lambda: 0)
+
+            def take_turn() -> float:
+                net.signal(signal.SIGCONT)
+                now = time.monotonic()
+                # What was in flight has arrived during the stop, which would flatter.
+                first, last = time_periods(
+                    marks, next(marks), now, is_idle_at_marks=False
+                )
+                net.signal(signal.SIGSTOP)
+                return (last.clock - first.clock) / (last.step - first.step)
+
+            take_turn()
+            return take_turn
+
+        limited, free = start(rate), start(None)
+        return summarize([(limited(), free()) for _ in range(SLOWDOWN_PAIRS)])
 
 
 def clock_run(

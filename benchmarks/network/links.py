@@ -113,6 +113,11 @@ class Network:
         for host in self.hosts:
             host.shape(rate)
 
+    def signal(self, number: signal.Signals) -> None:
+        """Sends a signal to all processes on the hosts."""
+        for host in self.hosts:
+            _signal(host.space, number)
+
 
 @contextlib.contextmanager
 def opened(hosts: int, rate: str | None = None) -> Iterator[Network]:
@@ -257,11 +262,17 @@ def remove(name: str) -> None:
 
 def _empty(space: str) -> None:
     """Kills a namespace's processes, and those that they have made meanwhile."""
-    while processes := _run("ip", "netns", "pids", space).split():
-        for process in processes:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(int(process), signal.SIGKILL)
+    while _signal(space, signal.SIGKILL):
         time.sleep(PAUSE)
+
+
+def _signal(space: str, number: signal.Signals) -> bool:
+    """Signals a namespace's processes, and returns whether it had any."""
+    processes = _run("ip", "netns", "pids", space).split()
+    for process in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(process), number)
+    return bool(processes)
 
 
 def spaces() -> list[str]:

@@ -89,6 +89,16 @@ def test_a_step_takes_at_least_what_its_bytes_and_a_round_trip_take():
     assert pace.seconds > 8 * pace.sent / 2e6 and pace.seconds > 0.06
 
 
+@pytest.mark.slow
+@needs_network
+def test_a_step_at_a_rate_is_timed_in_turns_with_a_free_one(monkeypatch):
+    monkeypatch.setattr(paces, "SLOWDOWN_PAIRS", 2)
+    monkeypatch.setattr(meter, "SECONDS", 0.0)
+    tiny = ["model.layers=1", "model.width=16", "model.heads=1", "model.context=8"]
+    ratio = paces.measure_slowdown([*tiny, "mesh.host=2"], "500kbit")
+    assert ratio.ours > 8 * 4 * 11_000 / 5e5 and ratio.theirs > 0
+
+
 def test_a_timing_counts_only_while_the_cores_are_not_stolen(tmp_path, monkeypatch):
     monkeypatch.setattr(meter, "STAT", tmp_path / "stat")
     verdicts = []
