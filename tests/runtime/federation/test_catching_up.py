@@ -3,6 +3,7 @@
 import json
 import threading
 from collections import defaultdict
+from functools import partial
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from diamond.compiler.islands.island import Island
 from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.federation import join
+from diamond.runtime.islands.rounds.coordinator import RoundCoordinator
 from diamond.runtime.islands.rounds.member import RoundMember
 from diamond.runtime.islands.rounds.stragglers import StragglerPolicy
 from tests.helpers.studies import PATIENCE, Consortium, kill, write_scheme
@@ -33,6 +35,16 @@ OWN = ("/worker", "/server", "/lost")
 STREAMING_OWN = (*OWN, "optimizer/", "params/", "/sent/")
 
 
+def call_before(monkeypatch, cls, name, before):
+    method = getattr(cls, name)
+
+    def call(*arguments):
+        before(*arguments)
+        return method(*arguments)
+
+    monkeypatch.setattr(cls, name, call)
+
+
 class Absence:
     """A study whose last site leaves at step 6, and returns at step `back`.
 
@@ -51,14 +63,7 @@ class Absence:
         # A quorum waits for as long as a usual round, so load would make a site late.
         monkeypatch.setattr(StragglerPolicy, "timeout", PATIENCE)
 
-        def spy(cls, name, before):
-            method = getattr(cls, name)
-
-            def call(*arguments):
-                before(*arguments)
-                return method(*arguments)
-
-            monkeypatch.setattr(cls, name, call)
+        spy = partial(call_before, monkeypatch)
 
         def keep_state(member, given):
             arrays = leaves.to_arrays(member.get_current_state())
@@ -185,34 +190,36 @@ def test_a_site_that_a_quorum_left_behind_gets_the_model(
     tmp_path, monkeypatch, released
 ):
     text = write_scheme(CASES["quorum"][0], sites=3, model=MLP)
-    study, train_round = (
-        Consortium(tmp_path, text, monkeypatch),
-        RoundMember._train_round,
-    )
-    is_held, may_go_on = threading.Event(), threading.Event()
+    study = Consortium(tmp_path, text, monkeypatch)
+    is_held, may_go_on, has_arrived = (threading.Event() for _ in range(3))
 
-    def hold(member, given):
+    def hold(_, given):
         if (given.rank, given.step) == (2, 6):
             is_held.set()
-            may_go_on.wait(PATIENCE)
+            assert may_go_on.wait(PATIENCE)
         elif given.step == 6:
-            is_held.wait(PATIENCE)
+            assert is_held.wait(PATIENCE)
         elif given.step == released:
             may_go_on.set()
-        is_last = given.step == 14
-        train_round(member, given)
-        if is_last:
-            may_go_on.set()
+            assert has_arrived.wait(PATIENCE)
 
     def wait(_):
         return 0.0 if is_held.is_set() and not may_go_on.is_set() else PATIENCE
 
-    monkeypatch.setattr(RoundMember, "_train_round", hold)
+    spy = partial(call_before, monkeypatch)
+    spy(RoundMember, "_train_round", hold)
+    spy(
+        StragglerPolicy,
+        "record_arrival",
+        lambda *_: may_go_on.is_set() and has_arrived.set(),
+    )
+    spy(RoundCoordinator, "_instruct_finisher", lambda _: may_go_on.set())
     monkeypatch.setattr(StragglerPolicy, "timeout", property(wait))
     study.train()
     lines = (study.run_dir / "events.jsonl").read_text().splitlines()
-    late = [x for x in map(json.loads, lines) if x["event"] == "late"]
-    assert (late[0]["place"], late[0]["step"]) == (2, 6)
+    rounds = [x for x in map(json.loads, lines) if x["event"] == "met"]
+    assert [x["step"] for x in rounds if x["places"] == [0, 1]][:3] == [8, 10, 12]
+    assert [x["step"] for x in rounds if x["late"] == [2]] == ([14] if released else [])
     study.assert_all_have_the_model_of(study.run_dir)
 
 
