@@ -141,7 +141,9 @@ def _compare_steps(entries: Entries, rates: Sequence[str | None]) -> None:
         for setting, rate in zip(ours.settings[batch], RATES[1:], strict=True):
             if rate and rate in rates:
                 trial = make_first_trial(ours, batch)._replace(setting=setting)
-                _show(trial, rate, measure_slowdown(trial.overrides, rate))
+                was_calm = watch_machine()
+                ratio = measure_slowdown(trial.overrides, rate)
+                _show(trial, rate, ratio, "" if was_calm() else DISTURBED)
 
 
 def _show(trial: Trial, *values: object) -> None:

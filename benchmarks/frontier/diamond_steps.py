@@ -12,6 +12,7 @@ next steps. All steps are compiled before the first. With `--stop`, the only lin
 import argparse
 import collections
 import functools
+import gc
 import hashlib
 import itertools
 import json
@@ -51,6 +52,7 @@ def main() -> None:
     compile_steps(session)
     contest = Contest(scheme, scheme.model, session.data, session.task)
     snapshot = contest.make_snapshot(session.plan)
+    gc.freeze()  # As `diamondc` does, and PyTorch's side.
 
     def train() -> Iterator[Snapshot]:
         nonlocal state

@@ -43,7 +43,7 @@ BURST_BYTES = 1600
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 PAUSE = 1.0
 DELAY_MS = 30
-SLOWDOWN_PAIRS = 5
+SLOWDOWN_PAIRS = 6
 
 
 class Pace(NamedTuple):
@@ -133,7 +133,11 @@ def measure_slowdown(overrides: Sequence[str], rate: str) -> Ratio:
             return take_turn
 
         limited, free = start(rate), start(None)
-        return summarize([(limited(), free()) for _ in range(SLOWDOWN_PAIRS)])
+        pairs = [
+            (limited(), free()) if number % 2 else (free(), limited())[::-1]
+            for number in range(SLOWDOWN_PAIRS)
+        ]
+        return summarize(pairs)
 
 
 def clock_run(

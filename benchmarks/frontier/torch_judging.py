@@ -1,6 +1,7 @@
 """What is judged of a PyTorch contender: the moving average of its first host."""
 
 import functools
+import itertools
 from collections.abc import Iterable, Iterator
 
 import torch
@@ -15,7 +16,7 @@ EVALUATED_AT_ONCE = 32
 
 
 def keep_average(models: Iterable[Model], recipe: Recipe) -> Iterator[Snapshot]:
-    """Follows a model from step to step, and yields what copies its moving average."""
+    """Follows a model from step to step, and gives what copies its moving average."""
     judged = loaded(recipe.model, recipe.weights).requires_grad_(False)
     average = [parameter.clone() for parameter in judged.parameters()]
 
@@ -23,10 +24,13 @@ def keep_average(models: Iterable[Model], recipe: Recipe) -> Iterator[Snapshot]:
         torch._foreach_copy_(list(judged.parameters()), copies)
         return evaluate(judged, recipe)
 
-    for step, model in enumerate(models, start=1):
+    def follow(step: int, model: Model) -> Snapshot:
         decay = min(AVERAGE_DECAY, (1 + step) / (10 + step))  # As in Diamond's `ema`.
         torch._foreach_lerp_(average, [x.data for x in model.parameters()], 1 - decay)
-        yield lambda: functools.partial(judge, [x.clone() for x in average])
+        return lambda: functools.partial(judge, [x.clone() for x in average])
+
+    # A generator would load the weights only once the clock runs.
+    return map(follow, itertools.count(1), models)
 
 
 @torch.no_grad()

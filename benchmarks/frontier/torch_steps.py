@@ -53,15 +53,16 @@ def main() -> None:
         gc.freeze()  # Or a collection would walk the compiler's many objects.
         steps = train_host(host)
         first_step = next(steps)  # It connects the hosts, which is not to be timed.
-        store.set(f"ready {rank}", "")
-        store.wait([f"ready {each}" for each in range(recipe.num_hosts)])
         training = itertools.islice(
             itertools.chain([first_step], steps), arguments.stop
         )
+        # On every host, as with Diamond. A pace is timed without it.
+        snapshots = keep_average((host.model for _ in training), recipe)
+        store.set(f"ready {rank}", "")
+        store.wait([f"ready {each}" for each in range(recipe.num_hosts)])
         if arguments.stop and rank == 0:
-            snapshots = keep_average((host.model for _ in training), recipe)
             print(json.dumps(time_training(snapshots, arguments.stop)), flush=True)
-        for step, _ in enumerate(training, start=1):
+        for step, _ in enumerate(snapshots if arguments.stop else training, start=1):
             if rank == 0:
                 print_step(step)
         store.set(f"done {rank}", "")
