@@ -151,7 +151,7 @@ def load_filled(
 def list_overrides(
     source: Source, overrides: Sequence[str], values: Mapping[str, str]
 ) -> tuple[str, ...]:
-    """Returns `overrides`, followed by those that put the values into the holes.
+    """Returns the overrides that still hold, and those that fill the holes.
 
     Example:
         >>> source = Source("a", "replicas over site { compression = auto }")
@@ -159,16 +159,21 @@ def list_overrides(
         ('replicas.site.compression=int8',)
     """
     pairs = _pair_values(find_holes(source, overrides), values)
-    fillings = [
-        f"{path}={text}"
-        for hole, text in pairs
-        for path in (hole.path, *hole.shared_paths)
-    ]
-    return (*overrides, *fillings)
+    fillings = {
+        path: text for hole, text in pairs for path in (hole.path, *hole.shared_paths)
+    }
+    kept = (x for x in overrides if x.partition("=")[0].strip() not in fillings)
+    return (*kept, *(f"{path}={text}" for path, text in fillings.items()))
+
+
+def list_unwritable(source: Source, overrides: Sequence[str]) -> list[Hole]:
+    """Returns the holes that are in an override, and so not in the file."""
+    holes = find_holes(source, overrides)
+    return [hole for hole in holes if hole.span.start > len(source.text)]
 
 
 def check_writable(source: Source, overrides: Sequence[str]) -> None:
-    """Raises a `SchemeError` if a hole is in an override, and so not in the file."""
+    """Raises a `SchemeError` if a value cannot be written into the file."""
     refusal = Diagnostic(
         "D034",
         "this `auto` is not in the file, so its value cannot be written there",
@@ -176,8 +181,7 @@ def check_writable(source: Source, overrides: Sequence[str]) -> None:
     )
     errors = [
         locate_hole(source, overrides, hole, refusal)
-        for hole in find_holes(source, overrides)
-        if hole.span.start > len(source.text)
+        for hole in list_unwritable(source, overrides)
     ]
     if errors:
         raise SchemeError(tuple(errors), source)

@@ -72,7 +72,8 @@ def _warn_never_averaged(
         (*phase.path, "every"),
         expected="`steps` of `train` at least "
         f"{phase.start + local.every + local.delay}",
-        help="raise `steps` of `train`, or lower `every`",
+        help="raise `steps` of `train`, or lower `every`"
+        + (" and `delay`" if local.delay >= local.every else ""),
         labels=(RUN_LENGTH_LABEL,),
         severity="warning",
     )

@@ -136,9 +136,15 @@ def plan(
         return
     if write:
         overrides = _write_choice(source, overrides, rows[0])
+        state = f"wrote the first into {file}, with {rows[0].steps:,} steps"
+        state += " to that loss"
     else:
+        state = "--write puts the first into the file"
+        if holes.list_unwritable(source, overrides):
+            state += ", once each `auto` stands there and not in --set"
         overrides = _add_choice(source, overrides, rows[0])
-    print_note("\n".join(_iter_next_steps(file, overrides, search, rows[0], write)))
+    steps = _iter_next_steps(file, overrides, search, rows[0])
+    print_note("\n".join(["", state, *steps]))
 
 
 def _make_goal(objective: "Objective", budgets: Sequence[str]) -> "Goal":
@@ -201,7 +207,7 @@ def _add_choice(
 
 
 def _iter_next_steps(
-    file: str, overrides: Sequence[str], search: "Search", row: "Row", is_written: bool
+    file: str, overrides: Sequence[str], search: "Search", row: "Row"
 ) -> Iterator[str]:
     """Yields the commands that check and train the choice, and what to know of it."""
     from diamond.dsl.support import list_objections
@@ -212,11 +218,6 @@ def _iter_next_steps(
     shared = [word for override in overrides for word in ("--set", override)]
     files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     shared += [word for each in files for word in ("--plugin", each)]
-    yield ""
-    if is_written:
-        yield f"wrote the first into {file}, with {row.steps:,} steps to that loss"
-    else:
-        yield "--write puts the first into the file"
     if any(iter_lossy_exchanges(scheme)) and not list_objections(scheme, "compare_to"):
         words = ["diamondc", "compare", file, "--plain", "--to", "loss"]
         usual = choose_engine(scheme, plan, search.pricer.machine)

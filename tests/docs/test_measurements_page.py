@@ -6,9 +6,13 @@ from pathlib import Path
 from benchmarks.choices import report as choices
 from benchmarks.frontier.report import format_summary
 from benchmarks.frontier.results import Results
+from diamond.dsl.diagnostics.source import Source
+from diamond.dsl.holes import fill_holes, find_holes
+from diamond.dsl.load import load_text
 from diamond.runtime.comparison.journal import Journal
 
 PAGE = "docs/explanation/measurements.md"
+EXAMPLE = "examples/thin_link.diamond"
 
 
 def _read(path: str) -> str:
@@ -19,6 +23,16 @@ def test_the_frontier_shows_the_preset() -> None:
     page = _read("docs/explanation/frontier.md")
     [block] = re.findall(r"^```diamond\n(replicas .*?)^```$", page, flags=re.M | re.S)
     assert block in _read("dsl/presets/full_link.diamond")
+
+
+def test_the_frontier_leaves_three_values_of_the_example_to_the_planner() -> None:
+    page, example = _read("docs/explanation/frontier.md"), _read(EXAMPLE)
+    [block] = re.findall(r"^```diamond\n(hardware .*?)^```$", page, flags=re.M | re.S)
+    source = Source("mine", "".join(example.splitlines(keepends=True)[:-1]) + block)
+    paths = (hole.path for hole in find_holes(source))
+    values = dict(zip(paths, ("5", "5", "3.125 %"), strict=True))
+    filled, _ = load_text(fill_holes(source, values))
+    assert filled.replicas == load_text(example)[0].replicas
 
 
 def test_the_tables_of_the_frontier_are_what_was_measured() -> None:

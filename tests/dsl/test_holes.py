@@ -9,6 +9,7 @@ from diamond.dsl.holes import (
     fill_holes,
     find_holes,
     list_overrides,
+    list_unwritable,
     load_filled,
     locate_hole,
 )
@@ -111,6 +112,14 @@ def test_a_constant_is_one_choice_for_all_its_uses():
     scheme = load_filled(source, (), values).scheme
     assert fill_holes(source, values) == text.replace("auto", "int8")
     assert load_source(source, list_overrides(source, (), values)).scheme == scheme
+
+
+def test_a_choice_takes_the_place_of_the_override_that_asked_for_it():
+    source = Source("a", "mesh { a = 2 }; replicas over a { compression = sign }")
+    path, other = "replicas.a.compression", "mesh.a=4"
+    asked = f"{path} = auto", other
+    assert list_overrides(source, asked, {path: "int8"}) == (other, f"{path}=int8")
+    assert list_unwritable(source, asked) and not list_unwritable(SOURCE, ())
 
 
 def test_an_illegal_value_is_reported_at_its_auto():
