@@ -31,6 +31,7 @@ from benchmarks.frontier import tuning
 from benchmarks.frontier.contenders import (
     BATCHES,
     BY_NAME,
+    CLOCKED_SEEDS,
     CONTENDERS,
     FRESH_SEEDS,
     RATES,
@@ -118,9 +119,10 @@ def _time_steps(
 
 def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) -> None:
     """Runs Diamond and its best rival in turns, since the cores drift."""
-    own = [each for each, batch in entries if not each.method and batch == BATCHES[0]]
-    for seed, ours, rate in itertools.product(FRESH_SEEDS, own, rates):
-        pair = tuning.find_pair(ours, BATCHES[0], rate, results)
+    for seed, (ours, batch), rate in itertools.product(FRESH_SEEDS, entries, rates):
+        if ours.method or seed not in CLOCKED_SEEDS[batch]:
+            continue
+        pair = tuning.find_pair(ours, batch, rate, results)
         if pair is None:
             raise SystemExit(f"{ours.name} or a rival lacks `tune` or `paces`")
         for time in pair[:: -1 if seed % 2 else 1]:

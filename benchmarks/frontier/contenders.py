@@ -11,6 +11,7 @@ RATES = (None, "2mbit", "500kbit")
 BATCHES = (16, 128)
 # Tuning has the seed 0. These seeds choose nothing.
 FRESH_SEEDS = (21, 22, 23)
+CLOCKED_SEEDS = {16: FRESH_SEEDS, 128: FRESH_SEEDS[:1]}
 # The held-out loss to reach, in nats a byte, and the steps after which a run gives up.
 TARGET = 1.85
 MAX_STEPS = {16: 1000, 128: 400}

@@ -1,5 +1,6 @@
 """The tables and the picture of the frontier, from what was measured."""
 
+import itertools
 import math
 import statistics
 from collections.abc import Iterable, Iterator, Sequence
@@ -8,8 +9,8 @@ from pathlib import Path
 from benchmarks.frontier.clock import Run
 from benchmarks.frontier.contenders import (
     BATCHES,
+    CLOCKED_SEEDS,
     CONTENDERS,
-    FRESH_SEEDS,
     RATES,
     TARGET,
     Contender,
@@ -25,7 +26,7 @@ MISSING = "not measured"
 
 def format_summary(results: Results) -> str:
     """Returns the tables of the manual: the runs by the clock, and computed times."""
-    head = ["optimizer", "rate", "Diamond", "best rival", "lead", "steps"]
+    head = ["batch", "optimizer", "rate", "Diamond", "best rival", "lead", "steps"]
     clocks = list(_list_clocks(results))
     tables = [_format_table(head, clocks)] if clocks else []
     head = ["batch", "contender", "steps", *RATE_NAMES.values()]
@@ -49,42 +50,40 @@ def _iter_entries(results: Results) -> Iterator[tuple[Contender, int]]:
 
 
 def _list_clocks(results: Results) -> Iterator[list[object]]:
-    """Yields a row for each pair that has run with all fresh seeds."""
-    for ours in (each for each in CONTENDERS if each.method is None):
-        for rate, name in RATE_NAMES.items():
-            pair = find_pair(ours, BATCHES[0], rate, results)
-            trials = [x.trial._replace(seed=s) for s in FRESH_SEEDS for x in pair or ()]
-            runs = [run for x in trials if (run := results.get_clock(x, rate))]
-            if pair is None or len(runs) < len(trials):
-                continue
-            own, theirs = runs[::2], runs[1::2]
-            rival, optimizer = pair[1].trial.contender.title.split(", ")
-            leads = [b.seconds / a.seconds for a, b in zip(own, theirs, strict=True)]
-            lead = (
-                f"{statistics.median(leads):.2f} ({min(leads):.2f} to {max(leads):.2f})"
-            )
-            yield [
-                *(
-                    optimizer,
-                    name,
-                    _format_runs(own),
-                    f"{rival}: {_format_runs(theirs)}",
-                ),
-                lead if all(run.is_reached for run in runs) else "unknown",
-                _compare_steps(ours, own, results),
-            ]
+    """Yields a row for each pair that has run with all its seeds."""
+    for (ours, batch), rate in itertools.product(_iter_entries(results), RATES):
+        pair = None if ours.method else find_pair(ours, batch, rate, results)
+        seeds = CLOCKED_SEEDS[batch]
+        trials = [x.trial._replace(seed=seed) for seed in seeds for x in pair or ()]
+        runs = [run for x in trials if (run := results.get_clock(x, rate))]
+        if pair is None or len(runs) < len(trials):
+            continue
+        own, theirs = runs[::2], runs[1::2]
+        rival, optimizer = pair[1].trial.contender.title.split(", ")
+        leads = [b.seconds / a.seconds for a, b in zip(own, theirs, strict=True)]
+        lead = f"{statistics.median(leads):.2f}"
+        if len(leads) > 1:
+            lead += f" ({min(leads):.2f} to {max(leads):.2f})"
+        yield [
+            *(batch, optimizer, RATE_NAMES[rate]),
+            *(_format_runs(own), f"{rival}: {_format_runs(theirs)}"),
+            lead if all(run.is_reached for run in runs) else "unknown",
+            _compare_steps(ours, batch, own, results),
+        ]
 
 
 def _format_runs(runs: Sequence[Run]) -> str:
     return ", ".join(_format_count(x.seconds, not x.is_reached) for x in runs) + " s"
 
 
-def _compare_steps(ours: Contender, runs: Sequence[Run], results: Results) -> str:
+def _compare_steps(
+    ours: Contender, batch: int, runs: Sequence[Run], results: Results
+) -> str:
     """Returns the runs' steps over those of tuned synchronous training."""
     [ddp] = [
         c for c in CONTENDERS if (c.method, c.optimizer) == ("ddp", ours.optimizer)
     ]
-    outcomes = map(results.get_outcome, iter_repeats(ddp, BATCHES[0], results))
+    outcomes = map(results.get_outcome, iter_repeats(ddp, batch, results))
     steps = [outcome.steps for outcome in outcomes if outcome]
     if len(steps) < len(runs) or not all(run.is_reached for run in runs):
         return MISSING
