@@ -29,7 +29,7 @@ from diamond.dsl.load import (
     parse_with_overrides,
 )
 from diamond.dsl.overrides import REPLICAS as REPLICAS
-from diamond.dsl.overrides import replace_strategy_by_replicas
+from diamond.dsl.overrides import read_path, replace_strategy_by_replicas
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.syntax.parser import parse, parse_value
@@ -162,7 +162,7 @@ def list_overrides(
     fillings = {
         path: text for hole, text in pairs for path in (hole.path, *hole.shared_paths)
     }
-    kept = (x for x in overrides if x.partition("=")[0].strip() not in fillings)
+    kept = (x for x in overrides if read_path(x) not in fillings)
     return (*kept, *(f"{path}={text}" for path, text in fillings.items()))
 
 

@@ -83,6 +83,16 @@ def apply_override(file: tree.File, text: str, start: int) -> tree.File:
     return set_path(file, path, *values)
 
 
+def read_path(text: str) -> str:
+    """Returns the path that an override sets, as it is written.
+
+    Example:
+        >>> read_path("train.steps = 20")
+        'train.steps'
+    """
+    return text.partition("=")[0].strip()
+
+
 def split_path(text: str, start: int) -> NamePath:
     """Returns the names of a dotted path whose text begins at the offset `start`."""
     return tuple(

@@ -178,6 +178,7 @@ def _write_choice(
     """Writes the values and the steps, and returns the overrides that remain."""
     from diamond.dsl.holes import fill_holes
     from diamond.dsl.load import load_source
+    from diamond.dsl.overrides import read_path
     from diamond.dsl.syntax.source_file import read_source, restore_encoding
 
     if read_source(source.name).text != source.text:
@@ -185,7 +186,7 @@ def _write_choice(
             f"{source.name} has changed since planning began, and is left as it is: "
             "plan again"
         )
-    is_set = any(x.partition("=")[0].strip() == "train.steps" for x in overrides)
+    is_set = "train.steps" in map(read_path, overrides)
     steps = row.steps if is_set or row.steps != row.candidate.plan.steps else None
     text = fill_holes(source, row.candidate.values, overrides, steps)
     rewrite_file(Path(source.name), restore_encoding(source.name, text))

@@ -21,6 +21,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.holes import load_varied
 from diamond.dsl.load import LoadResult, load_source
+from diamond.dsl.overrides import read_path
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Best, Scheme
 from diamond.dsl.vocabulary.evaluation import is_lower_better
@@ -72,7 +73,7 @@ class Subject(NamedTuple):
 def load_subject(source: Source, overrides: tuple[str, ...], is_alone: bool) -> Subject:
     """Loads a file, and checks that it can be searched, alone or among others."""
     start, file = load_varied(source, overrides), source.name
-    fixed = {shorten_path(text.partition("=")[0].strip()) for text in overrides}
+    fixed = {shorten_path(read_path(text)) for text in overrides}
     domains = tuple(d for d in start.scheme.vary if shorten_path(d.path) not in fixed)
     if refusals := list_objections(start.scheme, "sweep"):
         raise InvalidSchemeError("\n".join(f"{file}: {x}" for x in refusals))
