@@ -27,7 +27,7 @@ from benchmarks.frontier.clock import Run
 from benchmarks.frontier.contest import open_contest, scheme_of
 from benchmarks.frontier.meter import read_marks, time_periods
 from benchmarks.frontier.torch_reading import read_recipe
-from benchmarks.interleave import Ratio, summarize
+from benchmarks.interleave import Ratio, compared
 from benchmarks.network.counters import LINK, queued
 from diamond.compiler.program.overlap_plan import has_delayed_means
 from diamond.dsl.vocabulary import Scheme, list_phases
@@ -129,15 +129,10 @@ def measure_slowdown(overrides: Sequence[str], rate: str) -> Ratio:
                 net.signal(signal.SIGSTOP)
                 return (last.clock - first.clock) / (last.step - first.step)
 
-            take_turn()
+            take_turn()  # leaves it stopped while the other starts
             return take_turn
 
-        limited, free = start(rate), start(None)
-        pairs = [
-            (limited(), free()) if number % 2 else (free(), limited())[::-1]
-            for number in range(SLOWDOWN_PAIRS)
-        ]
-        return summarize(pairs)
+        return compared(start(rate), start(None), pairs=SLOWDOWN_PAIRS)
 
 
 def clock_run(

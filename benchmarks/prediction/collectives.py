@@ -67,7 +67,7 @@ def become_host(
         net = stack.enter_context(network.opened(axis.size))
         shape_links(net, f"{arguments.rate:f}bit")
         for host in net.hosts:
-            stack.enter_context(network.relayed(host, network.Line(arguments.latency)))
+            stack.enter_context(network.delayed(host, arguments.latency))
         if any(network.run_on(net, command)):
             sys.exit("a host has failed; see above")
     return None
