@@ -10,7 +10,7 @@ import math
 from diamond.compiler.cost.compute import find_slowdown
 from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.plan import Exchange, Plan
-from diamond.dsl.vocabulary import Local, Pipelined
+from diamond.dsl.vocabulary import Local, Pipelined, Zero
 from diamond.dsl.vocabulary.traits import count_queued_rounds
 
 # The host copies each tensor to its twin and back. That takes about this share of the
@@ -41,16 +41,31 @@ def is_overlapped(
     return machine.platform == "cpu" and not plan.partitioned_axes
 
 
+def arrives_after_update(plan: Plan, exchange: Exchange) -> bool:
+    """Whether a mesh with twins runs the optimizer without waiting for a round.
+
+    Queued rounds follow each other without a pause, so the link would stand idle while
+    the optimizer runs. They are exchanged in a program of their own, after the update.
+    """
+    # ZeRO-1 and ZeRO-2 would gather the parameters after both programs.
+    gathers = any(
+        isinstance(axis.strategy, Zero) and axis.strategy.stage < 3
+        for axis in plan.axes
+    )
+    return count_queued_rounds(exchange.agreement.consistency) > 0 and not gathers
+
+
 def estimate_twin_seconds(plan: Plan, exchange: Exchange, machine: Machine) -> float:
     """Returns the host's time for twins, from one round to the next.
 
     It copies the round's tensors there and back, and the changes of the other queued
-    rounds there. It also starts each step as two programs.
+    rounds there. It also starts each step as two programs, or as three.
     """
     rule = exchange.agreement.consistency
     num_steps = exchange.every / getattr(rule, "fragments", 1)
     num_copies = len(exchange.leaves) * (1 + (count_queued_rounds(rule) or 1)) / 2
     num_starts = num_copies * _COPY_SHARE + num_steps
+    num_starts += arrives_after_update(plan, exchange)
     return num_starts * machine.step_seconds * find_slowdown(plan, machine)
 
 

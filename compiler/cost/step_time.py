@@ -13,6 +13,7 @@ from diamond.compiler.cost.compute import (
 )
 from diamond.compiler.cost.machine import ENGINES, Engine, Machine
 from diamond.compiler.cost.overlap import (
+    arrives_after_update,
     estimate_twin_seconds,
     estimate_wait_seconds,
     is_overlapped,
@@ -90,13 +91,16 @@ def estimate_step_time(
 
     # What one axis waits for is time in which the means of the outer ones cross.
     update = estimate_update_seconds(plan, machine)
+    has_twins = ENGINES[engine].needs_twins
     for axis in reversed(links):
         step = compute + sum(coding.values()) + sum(exposed.values())
-        exposed[axis.name] += sum(
-            rate * estimate_wait_seconds(exchange, seconds, step, update, engine)
-            for exchange, rate, seconds in overlapped
-            if exchange.agreement.axis == axis.name
-        )
+        for exchange, rate, seconds in overlapped:
+            if exchange.agreement.axis != axis.name:
+                continue
+            is_apart = has_twins and arrives_after_update(plan, exchange)
+            needs_mean = 0.0 if is_apart else update
+            wait = estimate_wait_seconds(exchange, seconds, step, needs_mean, engine)
+            exposed[axis.name] += rate * wait
     seconds = compute + sum(coding.values()) + sum(exposed.values())
     transfers = sum(estimate_waits(plan, machine).values(), 0.0)
     return StepTime(seconds + transfers, compute, coding, wire, exposed, transfers)

@@ -2,9 +2,9 @@
 
 With `overlap=True`, every compute device has a twin in the same process. The twins
 compute means that are needed only some steps later. `split_step.py` splits a step into
-a gradient, a mean and an update part, and this module compiles and dispatches them. No
-threads are involved: JAX dispatch is asynchronous, so a pending mean is an ordinary
-array that blocks only the executable that reads it.
+parts, and this module compiles and dispatches them. No threads are involved: JAX
+dispatch is asynchronous, so a pending mean is an ordinary array that blocks only the
+executable that reads it.
 
 Each exchange consists of a mixer, which computes the mean, and a rule, which applies
 it. Mixer state is stored on the twins, and pending means are part of the rule state.
@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding
-from jax.stages import Compiled
+from jax.stages import Compiled, Wrapped
 
 from diamond.compiler.compat_processes import copy_within_process
 from diamond.compiler.exchange.contract import Leaves, Tree
@@ -64,6 +64,7 @@ class OverlappedExecutables(Executables):
         self._queued = {b.rule_key for b in exchanges.values() if b.rule.is_queued}
         self._compiled_parts: dict[DueExchanges, tuple[Compiled, ...]] = {}
         self._compiled_gradients: dict[DueExchanges, Compiled] = {}
+        self._compiled_updates: dict[DueExchanges, Compiled] = {}
         self._compiled_means: dict[tuple[str, int], Compiled] = {}
         # The token is threaded through all mean parts to serialize them.
         zeros = np.zeros(twin_mesh.devices.shape, np.uint32)
@@ -97,10 +98,11 @@ class OverlappedExecutables(Executables):
             arrays, metrics = super().run(due, arrays, batch)
             return self._move_state(arrays, self._twin_mesh), metrics
 
-        run_gradient, run_update, *_ = self.compile_step_parts(due)
+        run_gradient, run_update, *others = self.compile_step_parts(due)
+        arriving = self._step.select_arriving(due)
         # An executable waits for all of its arguments, so twin results are detached.
         state, twin_state = self._detach_twin_state(arrays)
-        due_means = self._select_due_means(due, twin_state)
+        due_means = self._select_due_means(due - arriving, twin_state)
         # Gradients are sent before the optimizer update, and parameters after it.
         partial, metrics = run_gradient(state, batch)
         for name, pattern in self._step.select_sent(due, "gradients").items():
@@ -108,6 +110,9 @@ class OverlappedExecutables(Executables):
             twin_state = self._start_mean(twin_state, name, pattern, gradients)
         state, frozen = self.frozen.split_state(state)
         state, sent = run_update(state, frozen, partial, due_means)
+        if arriving:
+            due_means = self._select_due_means(arriving, twin_state)
+            state, sent = others[0](state, frozen, due_means)
         state = self.frozen.join_state(state, frozen)
         for name, pattern in self._step.select_sent(due, "parameters").items():
             twin_state = self._start_mean(twin_state, name, pattern, sent[name])
@@ -214,28 +219,39 @@ class OverlappedExecutables(Executables):
 
     def _compile_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
         """Compiles the parts of a step, each for the outputs of the one before."""
-        state, twin_state = self._detach_twin_state(self.arrays)
-        gradient = self._compile_gradient(due, state)
+        arriving = self._step.select_arriving(due)
+        gradient = self._compile_gradient(due)
         partial, _ = gradient.out_info
-        due_means = self._select_due_means(due, twin_state)
-        args = *self.frozen.split_state(state), partial, due_means
-        update = self._compile(
-            self._step.make_update_part(due).trace(*args), self._mesh
-        )
-        _, sent = update.out_info
+        make_update = self._step.make_update_part
+        parts = [self._compile_part(make_update, due - arriving, partial)]
+        if arriving:
+            parts.append(self._compile_part(self._step.make_arrival_part, arriving))
+        _, sent = parts[-1].out_info
         means = []
         for name, pattern in self._step.select_sent(due, "gradients").items():
             gradients = self._step.exchanges[name].get_leaves(partial.gradients)
             means.append(self._compile_mean(name, pattern, gradients))
         for name, pattern in self._step.select_sent(due, "parameters").items():
             means.append(self._compile_mean(name, pattern, sent[name]))
-        return gradient, update, *means
+        return gradient, *parts, *means
 
-    def _compile_gradient(self, due: DueExchanges, state: StateArrays) -> Compiled:
+    def _compile_part(
+        self, make: Callable[[DueExchanges], Wrapped], due: DueExchanges, *inputs: Tree
+    ) -> Compiled:
+        """Compiles an update or an arrival once for all steps that contain it."""
+        if due not in self._compiled_updates:
+            state, twin_state = self._detach_twin_state(self.arrays)
+            means = self._select_due_means(due, twin_state)
+            traced = make(due).trace(*self.frozen.split_state(state), *inputs, means)
+            self._compiled_updates[due] = self._compile(traced, self._mesh)
+        return self._compiled_updates[due]
+
+    def _compile_gradient(self, due: DueExchanges) -> Compiled:
         """Compiles a gradient part once for all steps that differ only after it."""
         active = select_exchanges(self._context.select_due(due), "gradients")
         key = frozenset((bound.exchange.name, pattern) for bound, pattern in active)
         if key not in self._compiled_gradients:
+            state, _ = self._detach_twin_state(self.arrays)
             traced = self._step.make_gradient_part(key).trace(state, self.batch)
             self._compiled_gradients[key] = self._compile(traced, self._mesh)
         return self._compiled_gradients[key]

@@ -3,11 +3,12 @@
 A mean that is applied some steps later need not block the steps in between. However,
 XLA's CPU backend neither overlaps communication within a program nor runs two programs
 on one device at once. Such means are therefore computed on "twins", a mesh of
-additional devices in the same processes, and a step is split into three parts:
+additional devices in the same processes, and a step is split into these parts:
 
     gradient   the gradient, and the gradient exchanges that precede the overlapped one
     mean       the mean of one overlapped exchange, on the twins
     update     the rest of the step, using means started in earlier steps
+    arrival    applies a queued round and sends the next; cut off the end of the update
 
 The results equal the unsplit step's. `overlapped.py` compiles and dispatches the parts.
 
@@ -16,13 +17,14 @@ mean, and its rule selects each replica's contribution and applies the result. `
 the set of `(exchange name, pattern index)` pairs that are scheduled at a step.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import PartitionSpec
 from jax.stages import Wrapped
 
+from diamond.compiler.cost.overlap import arrives_after_update
 from diamond.compiler.exchange.contract import Leaves, Tree, keep_state
 from diamond.compiler.plan import APPLY_PENDING, Subject
 from diamond.compiler.plan.plan import DueExchanges
@@ -31,6 +33,7 @@ from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.member_step import (
     compute_gradients,
     exchange_gradients,
+    exchange_parameters,
     select_exchanges,
     update_and_exchange,
 )
@@ -55,7 +58,7 @@ class PartialStep(NamedTuple):
 
 
 class SplitStep(NamedTuple):
-    """Builds the three parts of an overlapped step.
+    """Builds the parts of an overlapped step.
 
     The parts take and return `StateArrays` without pending means or twin mixer state,
     so that no part waits for a result of the twins that it does not use.
@@ -88,6 +91,15 @@ class SplitStep(NamedTuple):
             for name, pattern in due
             if name in rules
             and (pattern == APPLY_PENDING or rules[name].delay % rules[name].every == 0)
+        )
+
+    def select_arriving(self, due: DueExchanges) -> DueExchanges:
+        """Returns the exchanges that the arrival part runs, and the update does not."""
+        return frozenset(
+            (name, pattern)
+            for name, pattern in due
+            if name in self.exchanges
+            and arrives_after_update(self.context.plan, self.exchanges[name].exchange)
         )
 
     def make_gradient_part(self, due: DueExchanges) -> Wrapped:
@@ -126,39 +138,63 @@ class SplitStep(NamedTuple):
         that start at this step.
         """
         context = self.context
+        preceding = self._select_preceding(context.select_due(due))
+
+        def update(
+            arrays: StateArrays, active: ActiveExchanges, partial: PartialStep
+        ) -> StateArrays:
+            changed = context.drop_replica_dims(partial.changed)
+            arrays = arrays._replace(
+                rules=arrays.rules | changed.rules,
+                mixers=arrays.mixers | changed.mixers,
+                variables=changed.variables,
+            )
+            leaves = drop_dims(partial.gradients, len(self.device_spec))
+            leaves = context.frozen.fill_gradients(leaves, context.plan.local_tensors)
+            model = context.model
+            remaining = select_exchanges(active, "gradients")[len(preceding) :]
+            arrays, leaves = exchange_gradients(arrays, leaves, model, remaining)
+            return update_and_exchange(arrays, leaves, context.task, model, active)
+
+        return self._make_stubbed_part(due, update, self._make_partial_specs(preceding))
+
+    def make_arrival_part(self, due: DueExchanges) -> Wrapped:
+        """Builds `(arrays, frozen, means) -> (arrays, contributions)`, as above."""
+        task, model = self.context.task, self.context.model
+
+        def arrive(arrays: StateArrays, active: ActiveExchanges) -> StateArrays:
+            # A queued rule does not read the parameters from before the update, and
+            # the checker lets no other axis exchange parameters beside it.
+            params = model.to_owned(arrays.params)
+            leaves = jax.tree.leaves(params)
+            return exchange_parameters(arrays, leaves, params, task, model, active)
+
+        return self._make_stubbed_part(due, arrive)
+
+    def _make_stubbed_part(
+        self, due: DueExchanges, advance: Callable[..., StateArrays], *specs: Any
+    ) -> Wrapped:
+        """Builds a part that runs `advance` on inputs of `specs`, without the means."""
+        context = self.context
         active = context.select_due(due)
-        preceding = self._select_preceding(active)
         sent = self.select_sent(due, "parameters")
 
-        def body(
-            arrays: StateArrays, partial: PartialStep, means: Means
-        ) -> tuple[StateArrays, Means]:
-            """Finishes one device's step without running the overlapped means."""
-            arrays = arrays._replace(
-                rules=arrays.rules | partial.changed.rules,
-                mixers=arrays.mixers | partial.changed.mixers,
-                variables=partial.changed.variables,
-            )
+        def body(arrays: StateArrays, *inputs: Any) -> tuple[StateArrays, Means]:
+            *others, means = inputs
             local = context.drop_replica_dims(arrays)
             # Reuse the ordinary step with the twins' mixers stubbed out. A stub returns
             # its input as its state, which is how the contributions are captured.
             stubbed = [(self._stub_communication(b, means), p) for b, p in active]
             stub_states = {bound.mixer_key: () for bound in self.exchanges.values()}
-            leaves = drop_dims(partial.gradients, len(self.device_spec))
-            leaves = context.frozen.fill_gradients(leaves, context.plan.local_tensors)
             local = local._replace(mixers={**local.mixers, **stub_states})
-            remaining = select_exchanges(stubbed, "gradients")[len(preceding) :]
-            local, leaves = exchange_gradients(local, leaves, context.model, remaining)
-            local = update_and_exchange(
-                local, leaves, context.task, context.model, stubbed
-            )
+            local = advance(local, stubbed, *others)
             contributions = {n: local.mixers[self.exchanges[n].mixer_key] for n in sent}
             local = local._replace(mixers=self._drop_twin_mixers(local.mixers))
             arrays = context.frozen.omit(context.add_replica_dims(local))
             return arrays, add_dims(contributions, len(self.device_spec))
 
         mean_specs = {n: self._get_mean_spec(n) for n in self.select_applied(due)}
-        in_specs = (self._state_specs, self._make_partial_specs(preceding), mean_specs)
+        in_specs = (self._state_specs, *specs, mean_specs)
         trained_specs = context.frozen.omit(self._state_specs)
         out_specs = (trained_specs, dict.fromkeys(sent, self.device_spec))
         mapped = context.shard_map(body, in_specs, out_specs)

@@ -159,10 +159,23 @@ def update_and_exchange(
 ) -> StateArrays:
     """Runs phases 3 to 5 on the exchanged gradients and returns the new state."""
     owned = model.to_owned(state.params)
-    old_leaves, treedef = jax.tree.flatten(owned)
     gradients = model.rows.average(gradients)
     leaves, opt_state = _run_optimizer(gradients, owned, state, task, model, active)
+    state = state._replace(optimizer=opt_state)
+    return exchange_parameters(state, leaves, owned, task, model, active)
 
+
+def exchange_parameters(
+    state: StateArrays,
+    leaves: Leaves,
+    old_params: Params,
+    task: Task,
+    model: ShardedModel,
+    active: ActiveExchanges,
+) -> StateArrays:
+    """Runs phases 4 and 5 on the `leaves` that the optimizer made of `old_params`."""
+    old_leaves, treedef = jax.tree.flatten(old_params)
+    opt_state = state.optimizer
     exchanges = [bound for bound, _ in active]
     # Phase 4. A step that only corrects drift sends nothing and keeps its anchor.
     due = [

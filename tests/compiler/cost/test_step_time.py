@@ -174,6 +174,14 @@ def test_rounds_queue_on_a_link(delay, round_seconds, on_mesh, on_actors):
     assert waits == approx([on_mesh, on_actors])
 
 
+@pytest.mark.parametrize(("engine", "update"), [("mesh", 0), ("actors", 0.12)])
+def test_only_actors_hold_the_update_back_for_a_queued_round(engine, update):
+    plan = plan_of(words.Local(every=2, delay=2, progress="keep"))
+    step = estimate_step_time(plan, CPU, engine)
+    # A round's coding takes 0.64 s.
+    assert 2 * step.seconds == approx(4 * FRAMES + 0.64 + update)
+
+
 def test_an_overlapped_step_takes_as_long_as_its_slowest_chain():
     step = estimate_step_time(plan_of(words.Pipelined()), CPU)
     assert step.seconds == approx(4 * FRAMES + 0.24)

@@ -1,5 +1,6 @@
 """Steps that are cut up, with means formed beside them: the numbers stay."""
 
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +21,7 @@ from diamond.dsl.vocabulary import (
     Local,
     Nesterov,
     NoCompression,
+    Parallel,
     Pipelined,
     Replicas,
     Scheduled,
@@ -27,6 +29,7 @@ from diamond.dsl.vocabulary import (
     Synchronous,
     TileTopK,
     Train,
+    Zero,
 )
 from diamond.runtime.reference import ReferenceEngine
 from tests.compiler.programs import checked, program_of
@@ -105,6 +108,23 @@ def test_it_is_what_the_reference_computes(name: str) -> None:
     pair.program.certify()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("stage", [1, 3])
+def test_queued_rounds_of_shards_stay_as_planned(stage: int) -> None:
+    scheme = scheme_of(("site", 2, FULL, PLAIN))
+    mesh, zero = (*scheme.mesh, Axis("chip", 2)), Parallel(Zero(stage), "chip")
+    scheme = checked(replace(scheme, mesh=mesh, parallelism=(zero,)))
+    states = []
+    for overlap in (False, True):
+        program = program_of(scheme, overlap=overlap)
+        state = program.init(jax.random.key(0))
+        for step in range(STEPS):
+            state, _ = program.step(state, tiny_batch(step, examples_of(scheme)))
+        states.append(state.params)
+    jax.tree.map(partial(np.testing.assert_allclose, atol=1e-10), *states)
+    program.certify()
+
+
 def test_means_are_formed_on_devices_of_their_own() -> None:
     program = program_of(scheme_of(*SCHEMES["parameters"]), overlap=True)
     executables = program.executables
@@ -125,6 +145,15 @@ def test_steps_that_differ_only_after_the_gradient_share_its_executable() -> Non
     parts = program.executables.compile_step_parts
     assert parts(first)[0] is parts(second)[0]
     assert parts(first)[1] is not parts(second)[1]
+
+
+@pytest.mark.slow
+def test_the_optimizer_does_not_wait_for_a_queued_round() -> None:
+    """Otherwise the link would stand idle for as long as the optimizer runs."""
+    program = program_of(scheme_of(*SCHEMES["a full link"]), overlap=True)
+    plain, arrival = sorted(list_step_variants(program.plan), key=len)
+    parts = program.executables.compile_step_parts
+    assert parts(arrival)[1] is parts(plain)[1]
 
 
 @pytest.mark.slow
