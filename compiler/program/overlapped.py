@@ -129,7 +129,7 @@ class OverlappedExecutables(Executables):
         return due in self._compiled_parts or super().is_compiled(due)
 
     def compile_step_parts(self, due: DueExchanges) -> tuple[Compiled, ...]:
-        """Returns a step's executables, with the means last, compiling as needed."""
+        """Returns a step's gradient, update, any arrival, and means, as executables."""
         if self._step.must_run_unsplit(due):
             return super().compile_step_parts(due)
         if due not in self._compiled_parts:

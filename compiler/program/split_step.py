@@ -8,7 +8,7 @@ additional devices in the same processes, and a step is split into these parts:
     gradient   the gradient, and the gradient exchanges that precede the overlapped one
     mean       the mean of one overlapped exchange, on the twins
     update     the rest of the step, using means started in earlier steps
-    arrival    applies a queued round and sends the next; cut off the end of the update
+    arrival    the update's exchange of parameters, if it waits for a queued round
 
 The results equal the unsplit step's. `overlapped.py` compiles and dispatches the parts.
 
@@ -95,11 +95,12 @@ class SplitStep(NamedTuple):
 
     def select_arriving(self, due: DueExchanges) -> DueExchanges:
         """Returns the exchanges that the arrival part runs, and the update does not."""
+        plan, applied = self.context.plan, self.select_applied(due)
         return frozenset(
             (name, pattern)
             for name, pattern in due
-            if name in self.exchanges
-            and arrives_after_update(self.context.plan, self.exchanges[name].exchange)
+            if name in applied
+            and arrives_after_update(plan, self.exchanges[name].exchange)
         )
 
     def make_gradient_part(self, due: DueExchanges) -> Wrapped:

@@ -221,8 +221,11 @@ def test_a_run_that_goes_on_has_its_statistics_and_drops_the_same(
 
 
 @pytest.mark.slow
-def test_means_that_cross_beside_the_next_steps_change_nothing() -> None:
-    late = Replicas("site", consistency=Local(3, delay=1))
+@pytest.mark.parametrize(
+    "rule", [Local(3, delay=1), Local(2, delay=2, progress="keep")]
+)
+def test_means_that_cross_beside_the_next_steps_change_nothing(rule: Local) -> None:
+    late = Replicas("site", consistency=rule)
     scheme = compile_model({"site": 2, "data": 2}, late, WHOLE).scheme
     one, other = (
         diamond.compile(
