@@ -1,6 +1,7 @@
 """What the README and the pages behind it show is what a user sees."""
 
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -80,6 +81,15 @@ def test_what_explain_prints() -> None:
     printed = f"{session.program.explain()}\n\n{session.certify()}"
     for part in _block("exchanges\n", "docs/guides/runs.md").rstrip().split("\n\n"):
         assert part in printed
+
+
+@pytest.mark.slow
+def test_what_a_comparison_of_traffic_prints() -> None:
+    block = _block("$ diamondc compare examples/", "docs/guides/measures.md")
+    command, shown = block.replace("\\\n", "").split("\n", 1)
+    words = [sys.executable, "-m", "diamond.runtime.cli", *shlex.split(command)[2:]]
+    printed = subprocess.check_output(words, env=environment(), text=True)
+    assert printed.startswith(shown)
 
 
 def test_what_an_error_looks_like() -> None:
