@@ -71,7 +71,7 @@ def main() -> None:
         case "clock":
             _time_runs(entries, rates, results)
         case "slowdown":
-            _compare_steps(entries, rates)
+            _compare_steps(entries, rates, results)
         case "report":
             draw(results, PLOT)
             print(format_tables(results))
@@ -135,17 +135,19 @@ def _time_runs(entries: Entries, rates: Sequence[str | None], results: Results) 
                 _show(trial, rate, run, "" if is_kept else DISTURBED)
 
 
-def _compare_steps(entries: Entries, rates: Sequence[str | None]) -> None:
-    """Prints how much each of Diamond's exchanges is slowed by its own link."""
-    for ours, batch in entries:
-        if ours.method or batch != BATCHES[0]:
+def _compare_steps(
+    entries: Entries, rates: Sequence[str | None], results: Results
+) -> None:
+    """Prints how much Diamond's best exchange for a link is slowed by that link."""
+    for (ours, batch), rate in itertools.product(entries, rates):
+        if ours.method or batch != BATCHES[0] or rate is None:
             continue
-        for setting, rate in zip(ours.settings[batch], RATES[1:], strict=True):
-            if rate and rate in rates:
-                trial = make_first_trial(ours, batch)._replace(setting=setting)
-                was_calm = watch_machine()
-                ratio = measure_slowdown(trial.overrides, rate)
-                _show(trial, rate, ratio, "" if was_calm() else DISTURBED)
+        best = tuning.find_winner(ours, batch, rate, results)
+        if best is None:
+            raise SystemExit(f"{ours.name} lacks `tune` or `paces`")
+        was_calm = watch_machine()
+        ratio = measure_slowdown(best.trial.overrides, rate)
+        _show(best.trial, rate, ratio, "" if was_calm() else DISTURBED)
 
 
 def _show(trial: Trial, *values: object) -> None:

@@ -153,11 +153,11 @@ _SPARSELOCO = {
 _DEMO = dict.fromkeys(BATCHES, (_demo(32), _demo(8)))
 # Diamond's rounds are fitted to 2 and to 0.5 Mbit/s, for the time that a step takes.
 _DIAMOND = {
-    16: (_diamond(5, 128, "2 Mbit/s"), _diamond(7, 52, "0.5 Mbit/s")),
+    16: (_diamond(5, 128, "2 Mbit/s"), _diamond(8, 44, "0.5 Mbit/s")),
     128: (_diamond(1, 128, "2 Mbit/s"), _diamond(2, 72, "0.5 Mbit/s")),
 }
 _DIAMOND_MUON = {
-    16: (_diamond(3, 128, "2 Mbit/s"), _diamond(4, 56, "0.5 Mbit/s")),
+    16: (_diamond(3, 128, "2 Mbit/s"), _diamond(4, 44, "0.5 Mbit/s")),
     128: _DIAMOND[128],
 }
 CONTENDERS = (

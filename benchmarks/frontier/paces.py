@@ -43,7 +43,7 @@ BURST_BYTES = 1600
 UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 PAUSE = 1.0
 DELAY_MS = 30
-SLOWDOWN_PAIRS = 6
+SLOWDOWN_PAIRS = 12
 
 
 class Pace(NamedTuple):
