@@ -9,8 +9,9 @@ import math
 
 from diamond.compiler.cost.compute import find_slowdown
 from diamond.compiler.cost.machine import ENGINES, Engine, Machine
+from diamond.compiler.parallelism.sharding import is_gathered_after_update
 from diamond.compiler.plan import Exchange, Plan
-from diamond.dsl.vocabulary import Local, Pipelined, Zero
+from diamond.dsl.vocabulary import Local, Pipelined
 from diamond.dsl.vocabulary.traits import count_queued_rounds
 
 # The host copies each tensor to its twin and back. That takes about this share of the
@@ -48,10 +49,7 @@ def arrives_after_update(plan: Plan, exchange: Exchange) -> bool:
     the optimizer runs. They are exchanged in a program of their own, after the update.
     """
     # ZeRO-1 and ZeRO-2 would gather the parameters after both programs.
-    gathers = any(
-        isinstance(axis.strategy, Zero) and axis.strategy.stage < 3
-        for axis in plan.axes
-    )
+    gathers = any(map(is_gathered_after_update, plan.axes))
     return count_queued_rounds(exchange.agreement.consistency) > 0 and not gathers
 
 
