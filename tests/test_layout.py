@@ -87,7 +87,7 @@ ROOMS = {
         "cli",
     ),
 }
-MOST_LINES = 400
+MOST_LINES_OF_CODE = 335
 HEAVY = {"jax", "jaxlib", "numpy", "flax", "optax", "orbax", "rich", "sklearn"}
 
 
@@ -167,10 +167,32 @@ def _module_of(path):
     return ".".join(part for part in parts if part != "__init__")
 
 
+def count_lines_of_code(text):
+    """Leaves out blank lines, comments and docstrings, which no limit may squeeze."""
+    prose = {
+        number
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        for number in range(node.lineno, node.end_lineno + 1)
+    }
+    return sum(
+        number not in prose and line.strip()[:1] not in ("", "#")
+        for number, line in enumerate(text.splitlines(), 1)
+    )
+
+
+def test_only_code_counts_towards_the_length_of_a_file():
+    text = '"""One.\n\nTwo.\n"""\n\n# Three.\nx = (\n    "four"  # Five.\n)\n'
+    assert count_lines_of_code(text) == 3
+
+
 def test_files_are_short():
     files = [path for name in ORDER for path in (ROOT / name).rglob("*.py")]
     for path in (*files, *(ROOT / "diamond").glob("*.py")):
-        assert path.read_text().count("\n") <= MOST_LINES, path
+        text = path.read_text()
+        # Parsing takes time, and a file has no more code than it has lines.
+        if text.count("\n") > MOST_LINES_OF_CODE:
+            assert count_lines_of_code(text) <= MOST_LINES_OF_CODE, path
 
 
 def test_exchanges_know_nothing_of_how_a_copy_is_cut_up():
