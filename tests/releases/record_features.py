@@ -3,7 +3,7 @@
     PYTHONPATH=CHECKOUT python tests/releases/record_features.py tests/releases/RELEASE
 
 Each feature has a folder there, with a `tiny.diamond` and its data. Names of features
-may follow, to record only those. The keys of the served run protect nothing.
+may follow, to record only those. The keys of the served runs protect nothing.
 """
 
 import contextlib
@@ -11,29 +11,33 @@ import io
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 from functools import partial
 from importlib import metadata
 from pathlib import Path
+from unittest import mock
 
 os.environ["JAX_PLATFORMS"] = "cpu"
 os.environ["XLA_FLAGS"] = "--xla_force_host_platform_device_count=4"
 
+from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.identity import LIBRARIES
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.weights.safetensors import read_tensors
 
 POINTS = Path(__file__).absolute().parent / "points.npz"
 ADDRESS = "127.0.0.1:47046"
 # A lock names the host that wrote it, and a sweep draws its picture anew.
-LEFT_OUT = shutil.ignore_patterns("*lock*", "*.png", POINTS.name)
+LEFT_OUT = shutil.ignore_patterns("*.lock", "*.png", POINTS.name)
 
 
-def call(command):
+def call(command, exit_code=0):
     with contextlib.redirect_stdout(io.StringIO()) as out:
-        assert run_guarded(diamondc, command.split()) == 0
+        assert run_guarded(diamondc, command.split()) == exit_code
     return out.getvalue()
 
 
@@ -56,6 +60,54 @@ def record_run(keep, steps):
     keep()
     resumed = select_result(call_json(f"{command} --set train.steps={steps}"))
     return {"stored": stored, "resumed": resumed, "log": read_log("run")}
+
+
+def read_weights(run):
+    call(f"export {run} --to weights.safetensors")
+    tensors = read_tensors(Path("weights.safetensors"))
+    Path("weights.safetensors").unlink()
+    return {name: tensor.tolist() for name, tensor in tensors.items()}
+
+
+def describe_run(run):
+    [status] = call_json(f"status {run}")
+    return {"status": status, "weights": read_weights(run)}
+
+
+def stop_midway(command):
+    """Runs a command, which gets SIGTERM while it saves its first checkpoint."""
+    save, signals = CheckpointStore.start_save, [signal.SIGTERM]
+
+    def signal_and_save(*arguments, **options):
+        if signals:
+            signal.raise_signal(signals.pop())
+        return save(*arguments, **options)
+
+    with mock.patch.object(CheckpointStore, "start_save", signal_and_save):
+        call(command, exit_code=128 + signal.SIGTERM)
+
+
+def record_private(keep):
+    """The noise is secret, so the weights that the run goes on to are left out."""
+    command = "run tiny.diamond --out run --policy policy.diamond"
+    stop_midway(command)
+    stored = describe_run("run")
+    keep()
+    # A copy that ends at its checkpoint draws nothing, so its metrics are determined.
+    shutil.copytree("run", "copy")
+    ended = select_result(call_json(f"{command} --out copy --set train.steps=4"))
+    call(command)
+    [resumed] = call_json("status run")
+    return {"stored": stored, "ended": ended, "resumed": resumed}
+
+
+def record_private_blocks(keep):
+    """Lowers two sizes, so that a tiny file is read in blocks as a large one is."""
+    with (
+        mock.patch("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0),
+        mock.patch("diamond.runtime.data.blocks.BLOCK_BYTES", 16),
+    ):
+        return record_private(keep)
 
 
 def start(command, **pipes):
@@ -115,6 +167,9 @@ RECORDERS = {
     "served": record_served,
     "sweep": record_sweep,
     "compare": record_compare,
+    "private": record_private,
+    "private_files": record_private,
+    "private_blocks": record_private_blocks,
     "sums": partial(record_run, steps=4),  # last, since it leaves JAX in 64 bits
 }
 
@@ -132,5 +187,6 @@ def record(folder):
 
 
 if __name__ == "__main__":
-    for feature in sys.argv[2:] or RECORDERS:
-        record(Path(sys.argv[1], feature).absolute())
+    release = Path(sys.argv[1]).absolute()
+    for feature in sys.argv[2:] or [x for x in RECORDERS if (release / x).exists()]:
+        record(release / feature)

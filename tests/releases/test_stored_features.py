@@ -4,7 +4,6 @@
 """
 
 import dataclasses
-import json
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,9 +17,9 @@ from diamond.runtime.federation.network.invitation import (
     read_invitation,
 )
 from tests.helpers.studies import Consortium
+from tests.releases.expected import assert_has, read_lines
 
 RELEASE = "b95044f4"
-TIMINGS = ("seconds", "examples_per_second", "tokens_per_second")
 
 
 @pytest.fixture
@@ -44,24 +43,6 @@ def copy_trials(copy_feature, monkeypatch):
         return expected
 
     return copy
-
-
-def assert_has(found, expected, place=()):
-    """Asserts that JSON has all that is expected, but for timings and rounding."""
-    if isinstance(expected, dict):
-        for key in expected.keys() - TIMINGS:
-            assert_has(found[key], expected[key], (*place, key))
-    elif isinstance(expected, list):
-        for index, pair in enumerate(zip(found, expected, strict=True)):
-            assert_has(*pair, (*place, index))
-    elif isinstance(expected, float):
-        assert found == pytest.approx(expected, rel=1e-5), place
-    else:
-        assert found == expected, place
-
-
-def read_lines(path):
-    return [json.loads(line) for line in Path(path).read_text().splitlines()]
 
 
 @pytest.mark.parametrize(

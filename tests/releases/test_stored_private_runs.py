@@ -1,0 +1,86 @@
+"""A private run that a release stopped midway opens, and goes on within its budget.
+
+`record_features.py` wrote the folders. The noise of further steps is secret, so these
+tests compare what is determined: the stored model, the promise and the count of draws.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from diamond.runtime.cli.command import diamondc
+from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.privacy.ledger import read_ledger
+from tests.releases.expected import assert_has, assert_weights, read_lines
+
+COMMAND = ("run", "tiny.diamond", "--policy=policy.diamond", "--format=json")
+FEATURES = ["private", "private_files", "private_blocks"]
+
+
+@pytest.fixture
+def copy_private(copy_release, monkeypatch):
+    def copy(feature):
+        if feature == "private_blocks":
+            # The recording also read its tiny files in blocks, as large ones are read.
+            monkeypatch.setattr("diamond.runtime.data.arrays.MAX_EAGER_BYTES", 0)
+            monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 16)
+        return copy_release(f"d1d4dddc/{feature}")
+
+    return copy
+
+
+def drop_wording(status):
+    """Returns a status without the sentences of its promise, which may be reworded."""
+    numbers = {k: status["privacy"][k] for k in ("epsilon", "delta", "steps", "used")}
+    return status | {"privacy": numbers}
+
+
+def count_booked_draws():
+    runs = read_ledger(Path("policy.diamond.budget")).runs
+    return {name: booking.num_drawn for name, booking in runs.items()}
+
+
+def assert_no_room_for_another_run(capsys):
+    assert run_guarded(diamondc, [*COMMAND, "--out=another"]) == 2
+    assert "3 is spent" in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_a_private_run_opens(feature, copy_private, call_json):
+    stored = copy_private(feature)["stored"]
+    [status] = call_json("status", "run", "--format=json")
+    assert_has(status, drop_wording(stored["status"]))
+    assert_weights("run", stored["weights"])
+
+
+def test_the_budget_of_the_site_is_still_booked(copy_private, capsys):
+    copy_private("private")
+    assert_no_room_for_another_run(capsys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("feature", FEATURES)
+def test_a_private_run_ends_at_its_checkpoint(feature, copy_private, call_json):
+    """The metrics show that the same model meets the same held-out rows."""
+    expected = copy_private(feature)
+    booked = count_booked_draws()
+    result = call_json(*COMMAND, "--out=run", "--set=train.steps=4")
+    assert_has(result, expected["ended"])
+    assert count_booked_draws() == booked
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("feature", FEATURES)
+def test_a_private_run_goes_on(feature, copy_private, call_json, capsys):
+    expected = copy_private(feature)
+    [name] = count_booked_draws()
+    stored_log = read_lines("run/metrics.jsonl")
+    call_json(*COMMAND, "--out=run")
+
+    [status] = call_json("status", "run", "--format=json")
+    resumed = drop_wording(expected["resumed"])
+    assert status["evaluation"].keys() == resumed.pop("evaluation").keys()
+    assert_has(status, resumed)
+    assert count_booked_draws() == {name: resumed["privacy"]["used"]}
+    assert read_lines("run/metrics.jsonl")[: len(stored_log)] == stored_log
+    assert_no_room_for_another_run(capsys)
