@@ -23,6 +23,8 @@ from unittest import mock
 os.environ["JAX_PLATFORMS"] = "cpu"
 os.environ["XLA_FLAGS"] = "--xla_force_host_platform_device_count=4"
 
+from obstore.store import MemoryStore
+
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.identity import LIBRARIES
 from diamond.runtime.cli.command import diamondc
@@ -31,6 +33,7 @@ from diamond.runtime.weights.safetensors import read_tensors
 
 POINTS = Path(__file__).absolute().parent / "points.npz"
 ADDRESS = "127.0.0.1:47046"
+URL = "s3://lab/run"
 # A lock names the host that wrote it, and a sweep draws its picture anew.
 LEFT_OUT = shutil.ignore_patterns("*.lock", "*.png", POINTS.name)
 
@@ -110,6 +113,36 @@ def record_private_blocks(keep):
         return record_private(keep)
 
 
+def record_bucket(keep):
+    """Keeps each object of a bucket in memory as a file under `objects`."""
+    store, command = MemoryStore(), f"run tiny.diamond --out {URL}"
+    with (
+        tempfile.TemporaryDirectory() as cache,
+        mock.patch.dict(os.environ, XDG_CACHE_HOME=cache),
+        mock.patch("diamond.runtime.buckets.clients.connect", return_value=store),
+    ):
+        call(command)
+        stored = describe_run(URL)
+        objects = {
+            meta["path"]: bytes(store.get(meta["path"]).bytes())
+            for meta in store.list().collect()
+        }
+        call(f"{command} --set train.steps=8")
+        resumed = describe_run(URL)
+        lines = bytes(store.get("run/metrics.jsonl").bytes()).splitlines()
+    for name, data in objects.items():
+        Path("objects", name).parent.mkdir(parents=True, exist_ok=True)
+        Path("objects", name).write_bytes(data)
+    keep(ignore=shutil.ignore_patterns(POINTS.name))  # A released lease is empty.
+    return {"stored": stored, "resumed": resumed, "log": [*map(json.loads, lines)]}
+
+
+def record_bucket_rows(keep):
+    """Lowers the size of an object, so that a tiny array is cut as a large one is."""
+    with mock.patch("diamond.runtime.checkpoints.orbax_writer.PIECE_BYTES", 64):
+        return record_bucket(keep)
+
+
 def start(command, **pipes):
     words = [sys.executable, "-m", "diamond.runtime.cli", *command.split()]
     return subprocess.Popen(words, stdout=subprocess.PIPE, text=True, **pipes)
@@ -170,6 +203,8 @@ RECORDERS = {
     "private": record_private,
     "private_files": record_private,
     "private_blocks": record_private_blocks,
+    "bucket": record_bucket,
+    "bucket_rows": record_bucket_rows,
     "sums": partial(record_run, steps=4),  # last, since it leaves JAX in 64 bits
 }
 
@@ -180,7 +215,7 @@ def record(folder):
         shutil.copytree(folder, ".", dirs_exist_ok=True)
         shutil.copy(POINTS, ".")
         expected = RECORDERS[folder.name](
-            lambda: shutil.copytree(".", folder, ignore=LEFT_OUT, dirs_exist_ok=True)
+            partial(shutil.copytree, ".", folder, ignore=LEFT_OUT, dirs_exist_ok=True)
         )
     expected["versions"] = {name: metadata.version(name) for name in LIBRARIES}
     (folder / "expected.json").write_text(json.dumps(expected) + "\n")
