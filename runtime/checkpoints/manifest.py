@@ -20,7 +20,7 @@ from typing import Any
 
 from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import MANIFEST_FILE
+from diamond.runtime.storage.run_layout import MANIFEST_FILE, MAX_MANIFEST_BYTES
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.storage.visibility import wait_until_visible
 
@@ -31,7 +31,6 @@ STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
 # Format 3 adds `imported/`, the flow of rows, and the state of `gained_parameters.py`.
 # Format 4 keeps the logs of a bucket in pieces, and lists no files of private data.
 FORMAT_VERSION = 4
-MAX_BYTES = 64 * 2**20
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"
 # A file that is missing, oversized, not regular or impossibly named is corrupt. Other
 # errors, such as `EIO` or `EACCES`, may be transient and must not discard a checkpoint.
@@ -122,8 +121,18 @@ def record_files(directory: Path) -> tuple[FileRecord, ...]:
 
 
 def write_manifest(manifest: Manifest, directory: Path) -> None:
-    """Commits the checkpoint in `directory` by durably writing its manifest."""
-    files.write_atomic(directory, NAME, _encode(manifest))
+    """Commits the checkpoint in `directory` by durably writing its manifest.
+
+    Raises:
+        RunError: If the manifest is larger than `read_manifest` accepts.
+    """
+    data = _encode(manifest)
+    if len(data) > MAX_MANIFEST_BYTES:
+        raise RunError(
+            f"{directory} has too many files for one manifest "
+            f"({len(manifest.files):,}): save to a shared file system, which needs few"
+        )
+    files.write_atomic(directory, NAME, data)
     fsync_directory(directory)
     fsync_directory(directory.parent)
 
@@ -137,7 +146,7 @@ def read_manifest(directory: Path) -> Manifest:
     """
     path = directory / NAME
     with _classify_read_errors(path):
-        data = files.read_regular(directory, NAME, MAX_BYTES)
+        data = files.read_regular(directory, NAME, MAX_MANIFEST_BYTES)
     try:
         manifest = _decode(data)
         # Encoding recomputes the digest, so this checks it.

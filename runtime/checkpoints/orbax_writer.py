@@ -11,7 +11,7 @@ from orbax.checkpoint.experimental import v1 as ocp
 
 from diamond.compiler.offload.turns import HOST
 from diamond.runtime.buckets.bucket import PIECE_BYTES
-from diamond.runtime.checkpoints import manifest
+from diamond.runtime.checkpoints import chunks, manifest
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.storage import files
 
@@ -48,6 +48,7 @@ def start_write(
         context.array.saving.use_replica_parallel = False
     if not is_shared:
         _configure_for_upload(context)
+    chunks.install()
     _adapt_tensorstore(path.parent)
     with context, contextlib.nullcontext() if is_shared else _allow_other_paths():
         response = ocp.save_async(path, arrays)

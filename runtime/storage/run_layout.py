@@ -50,7 +50,8 @@ JOURNAL_FILE, TRIAL_PREFIX = "journal.jsonl", "trial-"
 # In a checkpoint's metadata: lines that say what leaves a site, for reports.
 DISCLOSURES = "leaves_a_site"
 MAX_INPUTS_BYTES = 256 * 2**20
-MAX_MANIFEST_BYTES = 2**26
+# A file takes about 200 bytes of a manifest, so this is enough for 40 TB in a bucket.
+MAX_MANIFEST_BYTES = 2**30
 # Recent checkpoints to retain. The older one is a fallback if the newest is corrupt.
 MAX_TO_KEEP = 2
 

@@ -9,6 +9,8 @@ from diamond.runtime.checkpoints.manifest import (
     LeafRecord,
     Manifest,
 )
+from diamond.runtime.failures import RunError
+from diamond.runtime.storage.run_layout import RunDirectory
 
 CONTENT = Manifest(
     step=7,
@@ -59,3 +61,22 @@ def test_a_manifest_that_names_a_file_elsewhere_is_refused(folder, name):
 def test_a_file_that_is_missing_is_named(folder):
     with pytest.raises(CorruptCheckpointError, match="state/d/0: no such file"):
         manifest.check_files(CONTENT, folder)
+
+
+def test_a_manifest_that_could_not_be_read_back_is_not_written(tmp_path, monkeypatch):
+    monkeypatch.setattr(manifest, "MAX_MANIFEST_BYTES", 100)
+    with pytest.raises(RunError, match="too many files"):
+        manifest.write_manifest(CONTENT, tmp_path)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_the_manifest_of_a_table_that_was_stored_row_by_row_is_read(tmp_path):
+    names = (f"state/state/params.table/c/{row}/0" for row in range(450_001))
+    records = tuple(FileRecord(name, 73, "ab" * 32) for name in names)
+    content, run = dataclasses.replace(CONTENT, files=records), RunDirectory(tmp_path)
+    (folder := run.checkpoints / "step-00000007").mkdir(parents=True)
+    manifest.write_manifest(content, folder)
+    assert (folder / "MANIFEST.json").stat().st_size > 2**26
+    assert manifest.read_manifest(folder) == content
+    assert run.peek_at_meta(7) == CONTENT.meta
