@@ -105,11 +105,14 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
     """
     if function := READSTAT_FUNCTIONS.get(path.suffix.lower()):
         return _read_variables(path, function, hints.encoding), None, ()
-    sheets = _call_library("python_calamine", path)
-    return _read_sheet(path, sheets[_choose_sheet(path, sheets, hints, log)], hints)
+    # Without a header, a column is named by its place, so empty ones count.
+    options = {"sheet": hints.sheet, "keeps_gaps": hints.header == 0}
+    sheets = _call_library("python_calamine", path, **options)
+    rows = dict(sheets[_choose_sheet(path, sheets, hints, log)])
+    return _read_sheet(path, rows, hints)
 
 
-def _call_library(library: str, path: Path, **options: str | None) -> Any:
+def _call_library(library: str, path: Path, **options: object) -> Any:
     if not find_spec(library):
         raise DataError(
             f"{path} needs {library}: run `pip install 'diamondc[statistics]'`"
@@ -198,13 +201,25 @@ def _choose_sheet(
 ) -> str:
     if not sheets:
         raise DataError(f"{path} has no rows")
-    if hints.sheet is not None and hints.sheet in sheets:
-        return hints.sheet
-    names, counts = set(map(fold_name, hints.names)), {}
+    names, counts, too_large = set(map(fold_name, hints.names)), {}, []
     for sheet, rows in sheets.items():
-        headers = ({fold_name(str(x)) for x in row} for row in rows[:MAX_SNIFFED_ROWS])
-        counts[sheet] = max(len(names & header) for header in headers)
-    best, *equals = (x for x in sheets if counts[x] == max(counts.values()))
+        if isinstance(rows, str):
+            too_large.append(f"{path}: the sheet `{shorten(sheet)}` {rows}")
+        else:
+            top = (row for number, row in rows if number <= MAX_SNIFFED_ROWS)
+            headers = ({fold_name(str(x)) for x in row} for row in top)
+            counts[sheet] = max((len(names & x) for x in headers), default=0)
+    if hints.sheet is not None and hints.sheet in counts:
+        return hints.sheet
+    # A sheet that cannot be read may be the one with the columns, unless another is.
+    if too_large and not (names and len(names) in counts.values()):
+        raise DataError(
+            f"{too_large[0]}, which is too large: delete the stray cells beyond its "
+            "table" + (", or set `sheet` to another" if len(sheets) > 1 else "")
+        )
+    for problem in too_large:
+        log(f"warning: {problem}, and is too large to search for the columns")
+    best, *equals = (x for x in counts if counts[x] == max(counts.values()))
     # `predict` has no log in which to tell of a choice.
     if len(sheets) > 1 and (equals or hints.sheet or not hints.is_binding):
         advice = "set `sheet` to one of them" if hints.is_binding else "save one alone"
@@ -216,8 +231,9 @@ def _choose_sheet(
     return best
 
 
-def _read_sheet(path: Path, rows: Sequence[Sequence[Any]], hints: Hints) -> Opened:
-    records = [Record(n, n, [*map(_format_cell, row)]) for n, row in enumerate(rows, 1)]
+def _read_sheet(path: Path, rows: Mapping[int, Sequence[Any]], hints: Hints) -> Opened:
+    """Finds the table among a sheet's rows, which are keyed by their numbers."""
+    records = [Record(n, n, [*map(_format_cell, row)]) for n, row in rows.items()]
     records = [record for record in records if any(map(str.strip, record.cells))]
     line = hints.header if hints.is_binding or hints.header == 0 else None
     top = records[: MAX_SNIFFED_ROWS + (line or 0)]
@@ -225,7 +241,7 @@ def _read_sheet(path: Path, rows: Sequence[Sequence[Any]], hints: Hints) -> Open
         raise DataError(f"{path} has no column names: set `header` to their row")
     header = top[0]
     if line == 0:
-        header = Record(0, 0, [f"c{index + 1}" for index in range(len(rows[0]))])
+        header = Record(0, 0, [f"c{index + 1}" for index in range(len(header.cells))])
     body = [
         x
         for x in records
@@ -235,11 +251,11 @@ def _read_sheet(path: Path, rows: Sequence[Sequence[Any]], hints: Hints) -> Open
     dialect = Dialect("utf-8", ",", header.first_line, "double", names)
     columns = [pa.array(x.cells[i] for x in body) for i in range(len(names))]
     # One line for each row, so that the error names the row.
-    text = "\n".join(map(repr, rows)).encode()
+    text = "\n".join(repr(rows.get(n + 1)) for n in range(max(rows))).encode()
     check_totals(Part(path, dialect, text, 1), pa.table(columns, names=names))
     numbers = {}
     for index in range(len(names)):
-        cells = [rows[record.first_line - 1][index] for record in body]
+        cells = [rows[record.first_line][index] for record in body]
         if all(cell == "" or type(cell) in (int, float) for cell in cells):
             columns[index] = _make_array([None if x == "" else float(x) for x in cells])
         else:

@@ -4,23 +4,113 @@ It has a process of its own because calamine and ReadStat may abort on a damaged
 It imports nothing of Diamond, so that it starts quickly.
 """
 
+import html
 import json
 import re
 import sys
+import tempfile
+import zipfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 XPORT_RECORD_BYTES = 80
+# calamine holds a sheet as a full rectangle, and refuses one of 100 million cells.
+_CELL_LIMIT = re.compile(r"Cell limit exceeded \((\d+) cells")
 
 
-def read_sheets(path: str) -> dict[str, Any]:
-    """Returns the rows of each sheet that has any. A cell with an error is empty."""
-    from python_calamine import CalamineWorkbook, SheetTypeEnum
+def read_sheets(path: str, sheet: str | None, keeps_gaps: bool) -> dict[str, Any]:
+    """Returns the sheet of this name, or else all sheets that have any rows.
 
-    workbook = CalamineWorkbook.from_path(path)
-    listed = (x for x in workbook.sheets_metadata if x.typ == SheetTypeEnum.WorkSheet)
-    sheets = (workbook.get_sheet_by_name(x.name) for x in listed)
-    return {x.name: x.to_python(skip_empty_area=False) for x in sheets if x.height}
+    Each is the result of `_read_rows`. One that is too large is a phrase that says how
+    far it reaches.
+    """
+    from python_calamine import CalamineError
+
+    loaders = _list_sheets(path)
+
+    def read(name: str) -> Any:
+        try:
+            return _read_rows(loaders[name](name), keeps_gaps)
+        except CalamineError as error:
+            if not (limit := _CELL_LIMIT.search(str(error))):
+                raise
+            if corner := _find_corner(path, name):
+                return f"reaches to {corner}"
+            return f"spans {int(limit[1]):,} cells"
+
+    if sheet in loaders and (rows := read(sheet)):
+        return {sheet: rows}
+    return {name: rows for name in loaders if (rows := read(name))}
+
+
+def _list_sheets(path: str) -> dict[str, Callable[[str], Any]]:
+    """Returns for each worksheet a function that loads it, given its name."""
+    from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum
+
+    try:
+        workbook = CalamineWorkbook.from_path(path)
+    except CalamineError as error:
+        if not (_CELL_LIMIT.search(str(error)) and path.lower().endswith(".ods")):
+            raise
+    else:
+        kinds = {x.name: x.typ for x in workbook.sheets_metadata}
+        names = (name for name in kinds if kinds[name] == SheetTypeEnum.WorkSheet)
+        return dict.fromkeys(names, workbook.get_sheet_by_name)
+
+    # calamine loads all sheets of an ODS file at once, so each gets a file of its own.
+    def load_alone(table: str, name: str) -> Any:
+        with tempfile.NamedTemporaryFile(suffix=".ods") as file:
+            with zipfile.ZipFile(file.name, "w") as copy:
+                for member in ("mimetype", "META-INF/manifest.xml"):
+                    copy.writestr(member, zipfile.Path(path, member).read_bytes())
+                copy.writestr("content.xml", table)
+            return CalamineWorkbook.from_path(file.name).get_sheet_by_name(name)
+
+    content = zipfile.Path(path, "content.xml").read_text("utf-8")
+    pattern = r'(?s)<table:table\s[^>]*?table:name="([^"]*)".*?</table:table>'
+    tables = re.finditer(pattern, content)
+    return {html.unescape(x[1]): partial(load_alone, x[0]) for x in tables}
+
+
+def _read_rows(sheet: Any, keeps_gaps: bool) -> list[tuple[int, list[Any]]]:
+    """Returns the number and the cells of each row. A cell with an error is empty.
+
+    One stray cell can add a million empty rows, so these are left out. So are empty
+    columns, unless `keeps_gaps` is set.
+    """
+    if not sheet.height:
+        return []
+    rows, columns = [], {0}  # The first column tells comments and rows of totals.
+    for number, cells in enumerate(sheet.iter_rows(), 1):
+        if cells.count("") < len(cells):
+            # calamine begins a row at the first column that is in use.
+            filled = {i: x for i, x in enumerate(cells, sheet.start[1]) if x != ""}
+            rows.append((number, filled))
+            columns.update(filled)
+    kept = range(sheet.end[1] + 1) if keeps_gaps else sorted(columns)
+    return [(number, [row.get(i, "") for i in kept]) for number, row in rows]
+
+
+def _find_corner(path: str, sheet: str) -> str | None:
+    """Returns the last column and row with a value in an XLSX sheet, such as `J90`."""
+    from xml.etree.ElementTree import fromstring
+
+    try:
+        archive = zipfile.ZipFile(path)
+        entries = fromstring(archive.read("xl/workbook.xml")).iterfind(".//{*}sheet")
+        [entry] = (x.attrib for x in entries if x.get("name") == sheet)
+        [link] = (entry[key] for key in entry if key.endswith("}id"))
+        links = fromstring(archive.read("xl/_rels/workbook.xml.rels"))
+        [target] = (x.attrib["Target"] for x in links if x.get("Id") == link)
+        content = archive.read("xl/" + target.removeprefix("/xl/")).decode()
+        # A cell that only has a format is an element without content.
+        cells = re.findall(r'<c r="([A-Z]+)(\d+)"[^>]*(?<!/)>', content)
+        _, column = max((len(letters), letters) for letters, _ in cells)
+    except (KeyError, ValueError, zipfile.BadZipFile):  # It has another format.
+        return None
+    return f"{column}{max(int(row) for _, row in cells)}"
 
 
 def read_variables(

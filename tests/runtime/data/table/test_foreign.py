@@ -1,6 +1,8 @@
 """Workbooks and the files of Stata, SPSS and SAS give the columns of a clean CSV."""
 
 import datetime
+import re
+import zipfile
 from types import SimpleNamespace
 
 import pytest
@@ -9,6 +11,7 @@ from diamond.dsl.vocabulary import CrossEntropy, Table
 from diamond.runtime.data import DataError
 from diamond.runtime.data.table import foreign, foreign_process
 from diamond.runtime.data.table.columns import read_strings
+from diamond.runtime.data.table.dialect import Hints
 from diamond.runtime.data.table.reading import Reading, open_new_rows, open_table
 
 WRITERS = {
@@ -232,3 +235,67 @@ def test_a_label_among_measurements_is_doubted_until_it_is_listed(tmp_path):
     assert not log
     read(tmp_path, log.append)
     assert "`x` takes the codes of `unknown` as numbers" in "".join(log)
+
+
+def write_stray_cell(path, sheet, row, column, state="visible"):
+    """Writes the sheets `data` and `notes`, and a letter far out on one of them."""
+    sheets = {"data": [["x", "y"], [1, 0], [2, 1]], "notes": [["checked"]]}
+    if path.suffix == ".xlsx":
+        import openpyxl
+
+        write_sheets(path, **sheets)
+        workbook = openpyxl.load_workbook(path)
+        workbook[sheet].cell(row, column, "z")
+        workbook["notes"].sheet_state = state
+        return workbook.save(path)
+    cell = '<t:table-cell office:value-type="string"><text:p>{}</text:p></t:table-cell>'
+    content = ""
+    for name, rows in sheets.items():
+        content += f'<t:table t:name="{name}">'
+        for cells in rows:
+            content += f"<t:table-row>{''.join(map(cell.format, cells))}</t:table-row>"
+        if name == sheet:
+            content += f"""<t:table-row t:number-rows-repeated="{row - len(rows) - 1}"
+                ><t:table-cell/></t:table-row><t:table-row
+                ><t:table-cell t:number-columns-repeated="{column - 1}"
+                />{cell.format("z")}</t:table-row>"""
+        content += "</t:table>"
+    with zipfile.ZipFile(path, "w") as file:
+        file.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        file.writestr("META-INF/manifest.xml", "<manifest/>")
+        content = re.sub(r"\bt:", "table:", content)
+        return file.writestr("content.xml", f"<document>{content}</document>")
+
+
+@pytest.mark.parametrize(
+    ("name", "state"), [("a.xlsx", "visible"), ("a.xlsx", "hidden"), ("a.ods", "")]
+)
+def test_a_stray_cell_on_an_unused_sheet_does_not_matter(tmp_path, name, state):
+    write_stray_cell(tmp_path / name, "notes", 2**20, 2**14, state)
+    named, detected = [], []
+    for log, settings in ((named, {"sheet": "data"}), (detected, {})):
+        block = read(tmp_path, log.append, **settings)
+        assert block.read_column("x").to_pylist() == [1, 2]
+    assert not named
+    assert "the sheet `notes` " in detected[0]
+    assert "reading only the sheet `data`" in detected[1]
+
+
+@pytest.mark.parametrize(
+    ("name", "reach"),
+    [("a.xlsx", "reaches to XFD1048576"), ("a.ods", "spans 17,179,")],
+)
+def test_a_sheet_that_is_needed_and_too_large_is_named(tmp_path, name, reach):
+    write_stray_cell(tmp_path / name, "data", 2**20, 2**14)
+    for settings in ({"sheet": "data"}, {}):
+        with pytest.raises(DataError, match=f"the sheet `data` {reach}.*: delete"):
+            read(tmp_path, **settings)
+
+
+def test_the_empty_cells_before_a_stray_one_are_not_kept(tmp_path):
+    write_stray_cell(path := tmp_path / "a.xlsx", "data", 900, 700)
+    reader, _, rows = foreign.open_file(path, Hints(sheet="data"), print)
+    assert (reader.schema.names, rows) == (["x", "y", ""], [2, 3, 900])
+    write_sheets(path, data=[[None, 1, None, 2]])
+    reader, _, _ = foreign.open_file(path, Hints(header=0), print)
+    assert reader.schema.names == ["c1", "c2", "c3", "c4"]
