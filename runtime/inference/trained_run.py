@@ -44,7 +44,7 @@ from diamond.runtime.tasks.front_ends import (
     make_plugin_model,
 )
 from diamond.runtime.training.evaluations import find_best_step
-from diamond.runtime.training.metrics import extract_evaluations, is_saved, read_records
+from diamond.runtime.training.metrics import read_evaluations
 from diamond.runtime.training.saved_weights import read_weights
 from diamond.runtime.weights.imported import read_graph
 from diamond.runtime.weights.safetensors import Tensors
@@ -121,9 +121,9 @@ def read_run(run_dir: Path, *, allows_ensemble: bool = False) -> TrainedRun:
         )
     scheme = read_saved_scheme(meta, run_dir)
     if scheme.train.keep is not None:
-        records = [r for r in read_records(run.metrics) if is_saved(r, step)]
-        evaluations = extract_evaluations(records)
-        best_step = find_best_step(evaluations, scheme.train.keep, reader.all_steps())
+        steps = [saved for saved in reader.all_steps() if saved < step] + [step]
+        evaluations = read_evaluations(run.metrics, steps)
+        best_step = find_best_step(evaluations, scheme.train.keep)
         if best_step is not None:  # Settings may have changed since.
             step, meta = best_step, reader.metadata(best_step)
             scheme = read_saved_scheme(meta, run_dir)

@@ -18,13 +18,9 @@ from diamond.runtime.storage.bucket_paths import show_urls
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.untrusted_json import check_type
 from diamond.runtime.training.evaluations import find_best_step
-from diamond.runtime.training.metrics import (
-    Record,
-    extract_evaluations,
-    is_number,
-    is_saved,
-    read_records,
-)
+from diamond.runtime.training.metrics import is_number, iter_records, read_evaluations
+
+MAX_POINTS = 600  # that a curve keeps of each kind, about one for each pixel of a panel
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +42,7 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """The finite values of one metric in a run.
+    """The finite values of one metric in a run. Those of a long run are thinned.
 
     Attributes:
         name: The run's directory.
@@ -81,13 +77,13 @@ def read_curve(run_dir: Path, metric: str = "loss") -> Curve:
     """
     read_run_info(run_dir)  # Raises unless this is a run directory.
     run = RunDirectory(run_dir)
-    records = read_records(run.metrics)
+    best_step = _find_kept_step(run)
     training: list[Point] = []
     held_out: list[Point] = []
     names: dict[str, None] = {}
     # Evaluation records have no byte counts, and inherit the latest training record's.
     sent_bytes: dict[str, float] = {}
-    for record in records:
+    for record in iter_records(run.metrics):
         if isinstance(record.get("evaluation"), dict):
             points, values = held_out, record["evaluation"]
         elif "loss" in record:
@@ -101,20 +97,39 @@ def read_curve(run_dir: Path, metric: str = "loss") -> Curve:
         names |= dict.fromkeys(name for name in values if is_number(values[name]))
         if is_number(value := values.get(metric)):
             points.append(Point(value, record["step"], seconds, sent_bytes))
+        if len(points) > 10 * MAX_POINTS:
+            points[:] = _thin(points, best_step)
     if not names:
         raise SetupError(f"{run_dir} has no loss yet: wait for its first steps")
-    best_step = _find_kept_step(run, records)
+    training, held_out = _thin(training, best_step), _thin(held_out, best_step)
     return Curve(show_urls(run_dir), training, held_out, best_step, tuple(names))
 
 
-def _find_kept_step(run: RunDirectory, records: list[Record]) -> int | None:
+def _thin(points: list[Point], best_step: int | None) -> list[Point]:
+    """Keeps the ends, the best step, and the extremes of each stretch of steps.
+
+    A spike of the loss therefore stays visible, which it would not in a mean.
+    """
+    if len(points) <= MAX_POINTS:
+        return points
+    steps = [point.step for point in points]
+    # With a power of two, a stretch consists of whole stretches of an earlier thinning.
+    width = 2 ** ((max(steps) - min(steps)) // (MAX_POINTS // 2 - 4)).bit_length()
+    stretches: dict[int, list[tuple[float, int]]] = {}
+    for index, point in enumerate(points):
+        stretches.setdefault(point.step // width, []).append((point.value, index))
+    kept = {pick(each)[1] for each in stretches.values() for pick in (min, max)}
+    kept |= {0, len(points) - 1}
+    return [x for i, x in enumerate(points) if i in kept or x.step == best_step]
+
+
+def _find_kept_step(run: RunDirectory) -> int | None:
     """Returns the step that `export` takes by `keep`, without verifying checkpoints."""
     steps = run.list_saved_steps()
     keep = _read_keep(run, steps[-1]) if steps else None
     if keep is None:
         return None
-    saved = [record for record in records if is_saved(record, steps[-1])]
-    return find_best_step(extract_evaluations(saved), keep, steps)
+    return find_best_step(read_evaluations(run.metrics, steps), keep)
 
 
 def _read_keep(run: RunDirectory, step: int) -> Best | None:

@@ -83,7 +83,13 @@ def plot_runs(
         SetupError: If a run has logged nothing yet, no run has `metric` or used `axis`,
             or saving fails.
     """
-    all_curves = [read_curve(run_dir, metric) for run_dir in run_dirs]
+    return plot_curves([read_curve(x, metric) for x in run_dirs], path, axis, metric)
+
+
+def plot_curves(
+    all_curves: Sequence[Curve], path: Path, axis: str | None, metric: str
+) -> list[str]:
+    """Does the work of `plot_runs` for curves that have been read already."""
     curves = [curve for curve in all_curves if curve.points]
     if not curves:
         known = dict.fromkeys(name for curve in all_curves for name in curve.metrics)

@@ -9,7 +9,7 @@ import contextlib
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -34,16 +34,20 @@ from diamond.runtime.storage.sites import read_presence, read_site_names
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.training.evaluations import should_stop_early
 from diamond.runtime.training.metrics import (
+    EVALUATION_KEYS,
     Record,
     extract_evaluations,
     find_converged_step,
     is_number,
-    read_records,
+    iter_records,
 )
 
 MAX_RUN_INFO_BYTES = 2**16
 MAX_MEMBERS = 2**16
 NUM_INTERVALS = 10  # Recent logging intervals used to estimate the remaining time.
+# Only so many records are read from the end of the log. One would not be enough, since
+# an evaluation may be logged after the losses of later steps.
+NUM_LAST_RECORDS = 100
 _MEMBER_EVENTS = ("started", "begun", "joined", "lost", "saved")
 
 
@@ -130,7 +134,10 @@ def read_status(run_dir: Path) -> RunStatus:
     info = read_run_info(run_dir)
     with wrap_os_errors(f"{run_dir} cannot be read"):
         owner, supervisor = find_owner(run_dir), find_owner(run_dir, RESTART_LOCK)
-        records = read_records(run.metrics)
+        records = _read_last_records(run.metrics)
+        evaluations = extract_evaluations(
+            _read_last_records(run.metrics, EVALUATION_KEYS)
+        )
         members: list[MemberStatus] = []
         reported_step = 0
         if type(num_ranks := info.get("members")) is int and num_ranks <= MAX_MEMBERS:
@@ -142,7 +149,6 @@ def read_status(run_dir: Path) -> RunStatus:
         member.name = names.get(str(member.rank))
     loss_records = [r for r in records if "loss" in r and is_number(r.get("seconds"))]
     last_record = loss_records[-1] if loss_records else {}
-    evaluations = extract_evaluations(records)
     evaluated_step = max(evaluations, default=None)
     saved_steps = run.list_saved_steps()
     total_steps = info.get("steps")
@@ -161,7 +167,7 @@ def read_status(run_dir: Path) -> RunStatus:
         state = _apply_presence(run_dir, members)
     elif is_saved and total_steps is not None and step >= total_steps:
         state = "finished"
-    elif is_saved and stop_rule and should_stop_early(evaluations, stop_rule):
+    elif is_saved and stop_rule and _has_stopped_early(run, stop_rule):
         state = "finished early"
     elif verdict in ("pruned", "diverged", "failed"):
         state = verdict
@@ -191,6 +197,19 @@ def read_status(run_dir: Path) -> RunStatus:
         masked=masks.is_masked,
         roster=masks.roster or None,
     )
+
+
+def _read_last_records(path: Path, keys: Sequence[str] = ()) -> list[Record]:
+    """Returns the last records with one of `keys` in order, without sites' metrics."""
+    records = islice(iter_records(path, keys, backwards=True), NUM_LAST_RECORDS)
+    return [record | {"sites": None} for record in records][::-1]
+
+
+def _has_stopped_early(run: RunDirectory, rule: Patience) -> bool:
+    """Returns whether `rule` has ended the run, which depends on all evaluations."""
+    with wrap_os_errors(f"{run.path} cannot be read"):
+        records = iter_records(run.metrics, EVALUATION_KEYS)
+        return should_stop_early(extract_evaluations(records), rule)
 
 
 def _apply_presence(run_dir: Path, members: list[MemberStatus]) -> str:

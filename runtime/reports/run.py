@@ -15,7 +15,7 @@ from diamond.runtime.federation.record import CHANGE, read_record, read_site_fil
 from diamond.runtime.inference.sums import has_table, read_findings
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.curves import read_curve
-from diamond.runtime.monitoring.plot import plot_runs
+from diamond.runtime.monitoring.plot import plot_curves
 from diamond.runtime.monitoring.status import RunStatus, read_status
 from diamond.runtime.privacy.promise import TITLE, format_promise
 from diamond.runtime.reports.sections import Report, Section, format_records
@@ -26,7 +26,7 @@ from diamond.runtime.storage.run_layout import (
     RunDirectory,
     format_step_name,
 )
-from diamond.runtime.training.metrics import Record, read_records
+from diamond.runtime.training.metrics import Record, iter_records
 
 
 def report_run(run_dir: Path) -> Report:
@@ -52,16 +52,14 @@ def report_run(run_dir: Path) -> Report:
             sections.append(describe_flow(flow))
     except Failure as error:
         warnings.append(f"The model's results are missing: {error}")
-    records = read_records(run.metrics)
-    for record in records:
-        if "changed" in record:
-            warnings.append(f"Settings changed after step {record['step']:,}.")
+    for record in iter_records(run.metrics, ["changed"]):
+        warnings.append(f"Settings changed after step {record['step']:,}.")
     for change in served.changes:
         if change["step"]:  # From step 0 on, it is simply the run's data.
             text = CHANGE.format_map(change).capitalize()
             warnings.append(f"{text}. Counts of rows may be those from before.")
-    sections += _describe_training(run_dir, status, records)
-    sections += _describe_bytes(run_dir, status, records, bool(served.scheme))
+    sections += _describe_training(run_dir, status)
+    sections += _describe_bytes(run_dir, status, bool(served.scheme))
     if status.privacy:
         text = "\n".join(format_promise(status.privacy))
         sections.append(Section(TITLE.capitalize(), text=text))
@@ -80,21 +78,25 @@ def describe_origin(meta: dict[str, Any]) -> Iterator[Section]:
         yield Section("Versions that ran", notes=[listing])
 
 
-def _describe_training(
-    run_dir: Path, status: RunStatus, records: list[Record]
-) -> Iterator[Section]:
+def _read_last(run_dir: Path, key: str) -> Record:
+    """Returns the last record of the metrics log that has `key`, or an empty one."""
+    return next(iter_records(RunDirectory(run_dir).metrics, [key], backwards=True), {})
+
+
+def _describe_training(run_dir: Path, status: RunStatus) -> Iterator[Section]:
     summary = {"state": status.state, "steps": status.step, "loss": status.loss}
     summary["members_lost"] = sum(x.times_lost for x in status.members) or None
 
     def plot(metric: str, path: Path) -> None:
         with contextlib.suppress(SetupError):  # Nothing is logged yet.
-            points = read_curve(run_dir, metric).points
+            curve = read_curve(run_dir, metric)
+            points = curve.points
             if len({x.step for x in points}) > 1 and any(x.value for x in points):
-                plot_runs([run_dir], path, metric=metric)
+                plot_curves([curve], path, None, metric)
 
     yield Section("Training", format_records([summary]), draw=partial(plot, "loss"))
     if status.evaluation:
-        sites = [x for x in records if "evaluation" in x][-1].get("sites", [])
+        sites = _read_last(run_dir, "evaluation").get("sites", [])
         parts = {f"site {i}": x for i, x in enumerate(sites)}
         parts = {"all": status.evaluation} | parts
         table = format_records([{"": name} | x for name, x in parts.items()])
@@ -104,9 +106,9 @@ def _describe_training(
 
 
 def _describe_bytes(
-    run_dir: Path, status: RunStatus, records: list[Record], is_coordinator: bool
+    run_dir: Path, status: RunStatus, is_coordinator: bool
 ) -> Iterator[Section]:
-    logged = [{}, *(x["sent_bytes"] for x in records if "sent_bytes" in x)][-1]
+    logged = _read_last(run_dir, "sent_bytes").get("sent_bytes", {})
     sent = Counter[str]()
     if (site := read_site_file(run_dir)).run:
         sent["this site"] = site.bytes

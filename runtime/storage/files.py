@@ -133,13 +133,15 @@ def read_regular(directory: Path, name: str, max_bytes: int) -> bytes:
         OSError: If `open_regular` fails, or the file is larger than `max_bytes`.
     """
     with os.fdopen(open_regular(directory, name), "rb") as file:
-        data = file.read(max_bytes + 1)  # One extra byte reveals an oversized file.
-    if len(data) > max_bytes:
+        is_too_large = os.fstat(file.fileno()).st_size > max_bytes
+        # One extra byte reveals a file that has grown since.
+        data = b"" if is_too_large else file.read(max_bytes + 1)
+    if is_too_large or len(data) > max_bytes:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), name)
     return data
 
 
-def write_atomic(directory: Path, name: str, data: bytes) -> None:
+def write_atomic(directory: Path, name: str, data: bytes | Iterator[bytes]) -> None:
     """Creates or replaces `directory / name` so that readers never see a partial file.
 
     Of concurrent writers, the last one wins. Also calls `remove_partials`.
@@ -154,7 +156,7 @@ def write_atomic(directory: Path, name: str, data: bytes) -> None:
     path.with_name(path.name + PARTIAL_SUFFIX).unlink(missing_ok=True)
     remove_partials(path.parent)
     with open_atomic(path) as file:
-        file.write(data)
+        file.writelines(data if isinstance(data, Iterator) else [data])
 
 
 @contextlib.contextmanager

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from diamond.runtime.storage.run_layout import MAX_TO_KEEP
 from diamond.runtime.training.evaluations import (
     LoggedMetrics,
+    Plateau,
     find_best_step,
-    should_stop_early,
 )
 from diamond.runtime.training.schedule import TrainingSchedule, crosses_multiple
 from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
@@ -61,6 +61,7 @@ class RunController:
         self.evaluations = dict(evaluations or {})
         self.saved_steps = set(saved_steps)
         self.skipped = skipped or SkippedBatches()
+        self._plateau: Plateau | None = None  # None until it is counted anew
 
     @property
     def uses_evaluations(self) -> bool:
@@ -78,7 +79,10 @@ class RunController:
         if self.converged_step is not None:
             return "the model has converged"
         patience = self.schedule.stop
-        if patience is None or not should_stop_early(self.evaluations, patience):
+        if patience is None:
+            return None
+        self._plateau = self._plateau or Plateau(self.evaluations, patience)
+        if self._plateau.length < patience.evaluations:
             return None
         return f"no better {patience.metric} in {patience.evaluations} evaluations"
 
@@ -93,6 +97,10 @@ class RunController:
         """Records held-out metrics, and returns whether `keep` wants this state."""
         if metrics:
             self.evaluations[step] = {**metrics, **self.evaluations.get(step, {})}
+            if self._plateau and step > self._plateau.last_step:
+                self._plateau.add(step, metrics)
+            else:  # An evaluation that is late or repeated may change the best.
+                self._plateau = None
         return self._find_best({*self.saved_steps, step}) == step
 
     def record_save(self, step: int) -> None:
@@ -106,6 +114,7 @@ class RunController:
         if (self.converged_step or 0) > step:
             self.converged_step = None
         self.evaluations = {k: v for k, v in self.evaluations.items() if k <= step}
+        self._plateau = None
         self.saved_steps = {saved for saved in self.saved_steps if saved <= step}
 
     def roll_back(
@@ -127,4 +136,4 @@ class RunController:
 
     def _find_best(self, steps: Iterable[int]) -> int | None:
         keep = self.schedule.keep
-        return find_best_step(self.evaluations, keep, set(steps)) if keep else None
+        return find_best_step(self.evaluations, keep, steps) if keep else None

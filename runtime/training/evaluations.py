@@ -6,7 +6,7 @@ checkpointed state, and a resumed run or `diamondc status` reaches the same deci
 """
 
 import math
-from collections.abc import Container, Mapping
+from collections.abc import Iterable, Mapping
 
 from diamond.dsl.vocabulary.evaluation import Best, Patience, is_lower_better
 
@@ -17,7 +17,7 @@ LoggedMetrics = Mapping[str, float | None]
 def find_best_step(
     evaluations: Mapping[int, LoggedMetrics],
     criterion: Best | Patience,
-    among: Container[int] | None = None,
+    among: Iterable[int] | None = None,
 ) -> int | None:
     """Returns the step with the best metric, or None if no value is finite.
 
@@ -33,28 +33,49 @@ def find_best_step(
         >>> find_best_step(losses, Best())
         10
     """
-    scores = _compute_scores(evaluations, criterion)
-    loss_scores = _compute_scores(evaluations, Best())  # `Best` defaults to the loss.
-    return max(
-        (step for step in scores if among is None or step in among),
-        key=lambda step: (scores[step], loss_scores.get(step, -math.inf), step),
-        default=None,
+    steps = evaluations if among is None else (x for x in among if x in evaluations)
+    ranks = (
+        # `Best` defaults to the loss.
+        (_score(evaluations[step], criterion), _score(evaluations[step], Best()), step)
+        for step in steps
     )
+    score, _, step = max(ranks, default=(-math.inf, 0, 0))
+    return step if score > -math.inf else None
 
 
-def _compute_scores(
-    evaluations: Mapping[int, LoggedMetrics], criterion: Best | Patience
-) -> dict[int, float]:
-    """Returns a metric's finite values in step order, signed so higher is better."""
-    sign = -1 if is_lower_better(criterion) else 1
-    metric = criterion.metric
-    values = {step: evaluations[step].get(metric) for step in sorted(evaluations)}
-    return {
-        step: sign * value
-        for step, value in values.items()
-        # The log may have been edited, so values can be of any type.
-        if isinstance(value, int | float) and math.isfinite(value)
-    }
+def _score(metrics: LoggedMetrics, criterion: Best | Patience) -> float:
+    """Returns a metric, signed so that higher is better, or -inf if not finite."""
+    value = metrics.get(criterion.metric)
+    # The log may have been edited, so values can be of any type.
+    if not (isinstance(value, int | float) and math.isfinite(value)):
+        return -math.inf
+    return -value if is_lower_better(criterion) else value
+
+
+class Plateau:
+    """Counts the evaluations since the best one, so that a new one costs little.
+
+    Attributes:
+        length: The number of evaluations that have the metric and follow the best.
+        last_step: The step of the latest evaluation, or -1.
+    """
+
+    def __init__(
+        self, evaluations: Mapping[int, LoggedMetrics], criterion: Patience
+    ) -> None:
+        self._criterion, self._best_score = criterion, -math.inf
+        self.length, self.last_step = 0, -1
+        for step in sorted(evaluations):
+            self.add(step, evaluations[step])
+
+    def add(self, step: int, metrics: LoggedMetrics) -> None:
+        """Counts an evaluation whose step lies after `last_step`."""
+        self.last_step = step
+        # Matching the best is no improvement.
+        if (score := _score(metrics, self._criterion)) > self._best_score:
+            self._best_score, self.length = score, 0
+        elif step > 0 and self._criterion.metric in metrics:
+            self.length += 1
 
 
 def should_stop_early(
@@ -70,12 +91,4 @@ def should_stop_early(
         >>> should_stop_early(losses, Patience(evaluations=2))
         True
     """
-    scores = _compute_scores(evaluations, criterion)
-    # `max` returns the earliest of tied steps, so matching the best is no improvement.
-    best_step = max(scores, key=lambda step: scores[step], default=0)
-    later_steps = [
-        step
-        for step, metrics in evaluations.items()
-        if step > best_step and criterion.metric in metrics
-    ]
-    return len(later_steps) >= criterion.evaluations
+    return Plateau(evaluations, criterion).length >= criterion.evaluations

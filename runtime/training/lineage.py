@@ -6,7 +6,7 @@ from typing import Any
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.metrics import read_records
+from diamond.runtime.training.metrics import iter_records
 
 # In the metrics log, a round. In a checkpoint's metadata, the best member.
 ROUND_KEY = "population"
@@ -26,7 +26,7 @@ def read_best_member(meta: Mapping[str, Any], size: int) -> int:
 def read_lineage(run: RunDirectory, step: int) -> tuple[int, list[dict[str, Any]]]:
     """Returns the best member in the checkpoint of `step`, and its `trace_schedule`."""
     member = CheckpointReader(run.checkpoints).metadata(step)[MEMBER_KEY]
-    return member, trace_schedule(read_records(run.metrics), member, step)
+    return member, trace_schedule(iter_records(run.metrics, [ROUND_KEY]), member, step)
 
 
 def trace_schedule(

@@ -14,21 +14,26 @@ written as null, since JSON cannot represent them.
 """
 
 import contextlib
+import errno
 import os
+import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import NoneType
-from typing import Any, TypeAlias, TypeGuard
+from typing import Any, BinaryIO, TypeAlias, TypeGuard
 
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import parse_json, to_json_line
 
-MAX_FILE_BYTES = 2**30
+# The log has no limit, so it is read line by line. A longer line means another file.
+MAX_LINE_BYTES = 2**26
+BLOCK_BYTES = 2**20  # that are read at once
 # Marks a change of settings after which evaluations measure something else.
 RESTARTS_COMPARISON = "restarts_comparison"
+EVALUATION_KEYS = "evaluation", RESTARTS_COMPARISON  # for `extract_evaluations`
 # Marks the step after which a model that learns by sums is done.
 CONVERGED = "converged"
 NOT_CONVERGED = (
@@ -83,49 +88,56 @@ class MetricsLog:
         self._count_bytes = count_bytes
         self._callback = callback
         self._describe_step = describe_step
-        records = self._truncate_and_open(resume_step, is_rollback=False)
+        seconds = self._truncate_and_open(resume_step, is_rollback=False)
         # Backdate the clock, so that `seconds` continues from the previous start.
-        seconds = filter(is_number, (record.get("seconds") for record in records))
-        self._start_time = time.monotonic() - max(seconds, default=0.0)
+        self._start_time = time.monotonic() - seconds
 
     def rewind(self, resume_step: int) -> None:
         """Drops the records beyond `resume_step`, following a rollback."""
         self._file.close()
         self._truncate_and_open(resume_step, is_rollback=True)
 
-    def _truncate_and_open(
-        self, resume_step: int, *, is_rollback: bool
-    ) -> list[Record]:
-        """Truncates the log at a step, reloads the totals and returns its records."""
-        path = self._path
-        with wrap_os_errors(f"{path} cannot be written"):
-            lines = {
-                line: record
-                for line, record in _parse_lines(path).items()
-                if is_saved(record, resume_step)
+    def _truncate_and_open(self, resume_step: int, *, is_rollback: bool) -> float:
+        """Truncates the log at a step, reloads the totals and returns its seconds."""
+        path, seconds = self._path, 0.0
+        self._num_counted_steps = 0
+        self.sent_bytes = Counter[str]()
+        self.last_loss: float | None = None
+        self.evaluations: dict[int, dict[str, float | None]] = {}
+        self.converged_step: int | None = None
+
+        def keep_lines() -> Iterator[bytes]:
+            nonlocal seconds
+            for line, record in _parse_lines(path):
                 # A rollback stays under the settings that this process resumed with.
-                or (is_rollback and record["step"] == resume_step)
-            }
+                if is_saved(record, resume_step) or (
+                    is_rollback and record["step"] == resume_step
+                ):
+                    self._reload(record)
+                    if is_number(record.get("seconds")):
+                        seconds = max(seconds, record["seconds"])
+                    yield line + b"\n"
+
+        with wrap_os_errors(f"{path} cannot be written"):
             # Rewriting also removes a line torn by a crash, and detaches the file from
             # any hard-link backup before we append to it.
-            text = b"".join(line + b"\n" for line in lines)
-            files.write_atomic(path.parent, path.name, text)
+            files.write_atomic(path.parent, path.name, keep_lines())
             flags = os.O_WRONLY | os.O_APPEND
             descriptor = files.open_regular(path.parent, path.name, flags)
             self._file = os.fdopen(descriptor, "a", encoding="utf-8")
-        records = list(lines.values())
-        self._num_counted_steps = 0
-        self.sent_bytes = Counter[str]()
-        for record in records:
-            sent = record.get("sent_bytes")
-            if isinstance(sent, dict) and all(map(is_number, sent.values())):
-                self._num_counted_steps = record["step"]
-                self.sent_bytes = Counter(sent)
-        losses = [record["loss"] for record in records if "loss" in record]
-        self.last_loss: float | None = losses[-1] if losses else None
-        self.evaluations = extract_evaluations(records)
-        self.converged_step = find_converged_step(records)
-        return records
+        return seconds
+
+    def _reload(self, record: Record) -> None:
+        """Brings the attributes up to a record that was written earlier."""
+        sent = record.get("sent_bytes")
+        if isinstance(sent, dict) and all(map(is_number, sent.values())):
+            self._num_counted_steps, self.sent_bytes = record["step"], Counter(sent)
+        self.last_loss = record.get("loss", self.last_loss)
+        if record.get(RESTARTS_COMPARISON):
+            self.evaluations = {}
+        self.evaluations |= extract_evaluations([record])
+        if self.converged_step is None and record.get(CONVERGED):
+            self.converged_step = record["step"]
 
     def __enter__(self) -> "MetricsLog":
         return self
@@ -200,33 +212,68 @@ class NullMetricsLog:
 
 
 def read_records(path: Path) -> list[Record]:
-    """Returns the records of a metrics file in order, or `[]` if it does not exist.
+    """Returns all of `iter_records` at once, which suits only a short log."""
+    return list(iter_records(path))
 
-    Malformed lines are skipped. Every returned record has an integer `step`, and a
-    `loss` that is a number or None if present. Other fields are not validated.
+
+def iter_records(
+    path: Path, keys: Sequence[str] = (), *, backwards: bool = False
+) -> Iterator[Record]:
+    """Yields the records of a metrics file, or none if it does not exist.
+
+    Malformed lines are skipped. Every record has an integer `step`, and a `loss` that
+    is a number or None if present. Other fields are not validated.
+
+    Args:
+        path: The file.
+        keys: If there are any, only the records with one of these keys are yielded.
+        backwards: Whether to begin with the last record.
+
+    Raises:
+        OSError: If the file cannot be read, or has a line above `MAX_LINE_BYTES`.
     """
-    return list(_parse_lines(path).values())
+    return (record for _, record in _parse_lines(path, keys, backwards))
 
 
-def _parse_lines(path: Path) -> dict[bytes, Record]:
-    """Maps each valid line of a metrics file to its parsed record."""
+def _parse_lines(
+    path: Path, keys: Sequence[str] = (), backwards: bool = False
+) -> Iterator[tuple[bytes, Record]]:
+    """Yields each valid line of a metrics file with its parsed record."""
     try:
-        data = files.read_regular(path.parent, path.name, MAX_FILE_BYTES)
+        descriptor = files.open_regular(path.parent, path.name)
     except FileNotFoundError:
-        return {}
-    records = {}
-    for line in data.splitlines():
-        try:
-            record = parse_json(line)
-        except ValueError:
-            continue
-        if (
-            isinstance(record, dict)
-            and type(record.get("step")) is int
-            and isinstance(record.get("loss", 0.0), (int, float, NoneType))
-        ):
-            records[line] = record
-    return records
+        return
+    # A long run logs millions of lines, and searching one is faster than parsing it.
+    has_key = re.compile("|".join(f'"{key}"' for key in keys).encode()).search
+    with os.fdopen(descriptor, "rb") as file:
+        for line in filter(has_key, _read_lines(file, backwards)):
+            try:
+                record = parse_json(line)
+            except ValueError:
+                continue
+            if (
+                isinstance(record, dict)
+                and type(record.get("step")) is int
+                and isinstance(record.get("loss", 0.0), (int, float, NoneType))
+                and not (keys and record.keys().isdisjoint(keys))
+            ):
+                yield line, record
+
+
+def _read_lines(file: BinaryIO, backwards: bool) -> Iterator[bytes]:
+    """Yields the lines that a file has now, without their ends, from either side."""
+    size, rest = os.fstat(file.fileno()).st_size, b""
+    starts = range(0, size, BLOCK_BYTES)
+    for start in reversed(starts) if backwards else starts:
+        file.seek(start)
+        block = file.read(min(BLOCK_BYTES, size - start))
+        # `rest` is the part of a line that goes on in the next block.
+        lines = (block + rest if backwards else rest + block).split(b"\n")
+        *whole_lines, rest = lines[::-1] if backwards else lines
+        if len(rest) > MAX_LINE_BYTES:
+            raise OSError(errno.EFBIG, "the log of metrics has a line that is too long")
+        yield from whole_lines
+    yield rest
 
 
 def is_saved(record: Record, step: int) -> bool:
@@ -260,6 +307,18 @@ def extract_evaluations(
         if isinstance(record.get("evaluation"), dict):
             evaluations[record["step"]] = record["evaluation"]
     return evaluations
+
+
+def read_evaluations(
+    path: Path, saved_steps: Sequence[int]
+) -> dict[int, dict[str, float | None]]:
+    """Returns the comparable evaluations of a run's checkpoints, given in order."""
+    return extract_evaluations(
+        record
+        for record in iter_records(path, EVALUATION_KEYS)
+        if is_saved(record, saved_steps[-1])
+        and (record["step"] in saved_steps or record.get(RESTARTS_COMPARISON))
+    )
 
 
 def find_converged_step(records: Iterable[Record]) -> int | None:

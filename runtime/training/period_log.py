@@ -9,7 +9,7 @@ from diamond.compiler.plan.exchanges import Course
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary import ByLoss, Phase
 from diamond.runtime.training.engine import Backend, Pause, Wrapper
-from diamond.runtime.training.metrics import is_number, read_records
+from diamond.runtime.training.metrics import is_number, iter_records
 
 
 def read_wire_bytes(plan: Plan, metrics: Path) -> dict[str, float]:
@@ -20,7 +20,7 @@ def read_wire_bytes(plan: Plan, metrics: Path) -> dict[str, float]:
     """
     if not any(isinstance(each.adaptive, ByLoss) for each in plan.agreements):
         return plan.wire_bytes()
-    for record in reversed(read_records(metrics)):
+    for record in iter_records(metrics, ["sent_bytes"], backwards=True):
         sent, step = record.get("sent_bytes"), record["step"]
         if step and isinstance(sent, dict) and all(map(is_number, sent.values())):
             return {axis: num_bytes / step for axis, num_bytes in sent.items()}

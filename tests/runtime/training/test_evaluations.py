@@ -9,6 +9,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Best, Epochs, Patience
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.engine import Evaluation
 from diamond.runtime.training.evaluations import find_best_step, should_stop_early
 from diamond.runtime.training.run_directory import open_run
@@ -139,3 +140,34 @@ def test_common_names_of_errors_are_minimized(name: str) -> None:
 def test_names_that_only_resemble_errors_are_maximized(name: str) -> None:
     metrics = {1: {name: 0.9, "loss": 1.0}, 2: {name: 0.1, "loss": 1.0}}
     assert find_best_step(metrics, Best(metric=name)) == 1
+
+
+def test_an_evaluation_does_not_read_all_earlier_ones() -> None:
+    class Counted(dict):
+        num_reads = 0
+
+        def get(self, name):
+            Counted.num_reads += 1
+            return self[name]
+
+    earlier = {step: Counted(loss=1 / step) for step in range(1, 1001)}
+    schedule = TrainingSchedule(2000, keep=Best(), stop=Patience(evaluations=2))
+    controller = RunController(schedule, earlier, saved_steps=[999, 1000])
+    assert controller.stop_reason is None
+    Counted.num_reads = 0
+    for step, stops in ((1001, False), (1002, True)):
+        assert not controller.record_evaluation(step, {"loss": 1.0})
+        controller.record_save(step)
+        assert (controller.best_step, bool(controller.stop_reason)) == (1000, stops)
+    assert Counted.num_reads < 50
+
+
+def test_patience_follows_late_evaluations_and_rollbacks() -> None:
+    controller = RunController(TrainingSchedule(99, stop=Patience(evaluations=2)))
+    stops = []
+    for step, loss in ((10, 0.5), (30, 0.4), (40, 0.45), (20, 0.1)):
+        controller.record_evaluation(step, {"loss": loss})
+        stops.append(bool(controller.stop_reason))
+    assert stops == [False, False, False, True]
+    controller.rewind(30)
+    assert controller.stop_reason is None

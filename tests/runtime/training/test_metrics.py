@@ -1,13 +1,19 @@
-"""The log of metrics: what it makes of broken lines and of a full disk."""
+"""The log of metrics: what it makes of broken lines, a full disk and a long run."""
 
 import json
 import os
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
 from diamond.runtime.failures import RunError, SetupError
+from diamond.runtime.monitoring.curves import read_curve
+from diamond.runtime.monitoring.status import read_status
+from diamond.runtime.reports.run import report_run
+from diamond.runtime.training import metrics
 from diamond.runtime.training.metrics import MetricsLog
+from diamond.runtime.training.run_directory import open_run
 
 BROKEN = [
     '{"step": "x", "loss": 1.0}',
@@ -65,3 +71,63 @@ def test_bytes_and_seconds_count_on_over_starts(
     assert first["sent_bytes"] == {"site": 0 + 1 + 2}
     assert second["sent_bytes"] == {"site": 0 + 1 + 2 + 6 + 8}
     assert (first["seconds"], second["seconds"]) == (30.0, 31.0)
+
+
+def write_long_log(folder, num_steps, padding=0):
+    """Writes a run with a spike and a dip in its loss, and an early last evaluation."""
+    with open_run(folder, "long", steps=num_steps) as run, run.metrics.open("w") as log:
+        for step in range(1, num_steps + 1):
+            loss = {1234: 9.0, 4321: 0.5}.get(step, 2 + step % 7 / 10)
+            record = {"step": step, "seconds": step, "loss": loss}
+            print(json.dumps(record) + " " * padding, file=log)
+            if step == 100:
+                record = {"step": step, "seconds": step, "evaluation": {"loss": 3.0}}
+                print(json.dumps(record), file=log)
+        log.write('{"step": 1')  # torn by a crash
+    return run.metrics
+
+
+def test_status_parses_only_the_end_of_the_log(tmp_path, monkeypatch):
+    write_long_log(tmp_path, 9000, padding=200)
+    parsed, parse = [], metrics.parse_json
+    monkeypatch.setattr(metrics, "parse_json", lambda x: parsed.append(x) or parse(x))
+    status = read_status(tmp_path)
+    assert (status.step, status.loss) == (9000, 2.5)
+    assert (status.evaluated_step, status.evaluation) == (100, {"loss": 3.0})
+    assert len(parsed) < 500
+
+
+def test_a_long_curve_is_thinned_to_its_ends_and_extremes(tmp_path):
+    write_long_log(tmp_path, 20_000)
+    points = read_curve(tmp_path).training
+    steps = [point.step for point in points]
+    assert 200 < len(points) <= 600
+    assert steps == sorted(steps)
+    assert {1, 1234, 4321, 20_000} <= {*steps}
+
+
+@pytest.mark.parametrize(
+    "padding", [2**13, pytest.param(2**18, marks=pytest.mark.slow, id="1.2 GiB")]
+)
+def test_a_long_log_is_never_held_in_memory(tmp_path, padding):
+    path = write_long_log(tmp_path, 5000, padding)
+    tracemalloc.start()
+    try:
+        assert read_status(tmp_path).step == 5000
+        assert max(x.value for x in read_curve(tmp_path).points) == 9
+        assert not report_run(tmp_path).warnings[1:]
+        with MetricsLog(path, resume_step=4321) as log:
+            assert (log.last_loss, log.evaluations) == (0.5, {100: {"loss": 3.0}})
+        assert read_status(tmp_path).step == 4321
+        assert tracemalloc.get_traced_memory()[1] < 2**24
+    finally:
+        tracemalloc.stop()
+        path.unlink()
+
+
+def test_both_directions_give_the_same_records(tmp_path, monkeypatch):
+    monkeypatch.setattr(metrics, "BLOCK_BYTES", 37)
+    path = write_long_log(tmp_path, 120)
+    records = metrics.read_records(path)
+    assert len(records) == 121
+    assert list(metrics.iter_records(path, backwards=True)) == records[::-1]
