@@ -38,3 +38,11 @@ def assert_weights(run, expected, atol=0.0):
     assert tensors.keys() == expected.keys()
     for name, values in expected.items():
         np.testing.assert_allclose(tensors[name], values, 0, atol, err_msg=name)
+
+
+def drop_wording(status):
+    """Returns a status without the sentences of its promise, which may be reworded."""
+    if (privacy := status["privacy"]) is None:
+        return status
+    kept = privacy.keys() - {"unit", "outside"}
+    return status | {"privacy": {key: privacy[key] for key in kept}}

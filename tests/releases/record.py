@@ -50,7 +50,7 @@ def record(folder):
         out = Path(scratch) / "run"
         expected["stored"] = read_values(scheme, out)
         # A lock names the host that wrote it.
-        shutil.copytree(out, folder / "run", ignore=shutil.ignore_patterns("*lock*"))
+        shutil.copytree(out, folder / "run", ignore=shutil.ignore_patterns("*.lock"))
         expected["resumed"] = read_values(diamond.load(file, "train.steps=8"), out)
     (folder / "expected.json").write_text(json.dumps(expected) + "\n")
 

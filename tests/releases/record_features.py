@@ -10,6 +10,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -25,6 +26,7 @@ os.environ["XLA_FLAGS"] = "--xla_force_host_platform_device_count=4"
 
 from obstore.store import MemoryStore
 
+import diamond
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.identity import LIBRARIES
 from diamond.runtime.cli.command import diamondc
@@ -34,8 +36,14 @@ from diamond.runtime.weights.safetensors import read_tensors
 POINTS = Path(__file__).absolute().parent / "points.npz"
 ADDRESS = "127.0.0.1:47046"
 URL = "s3://lab/run"
-# A lock names the host that wrote it, and a sweep draws its picture anew.
-LEFT_OUT = shutil.ignore_patterns("*.lock", "*.png", POINTS.name)
+# A lock names the host that wrote it. A sweep's picture and a cache are made anew.
+LEFT_OUT = shutil.ignore_patterns("*.lock", "*.png", ".diamond", POINTS.name)
+# An audit log names the account and the host that agreed, so both get plain names.
+NAMELESS_COMMAND = """
+import getpass, platform, runpy
+getpass.getuser, platform.node = lambda: "user", lambda: "host"
+runpy.run_module("diamond.runtime.cli", run_name="__main__")
+"""
 
 
 def call(command, exit_code=0):
@@ -113,6 +121,60 @@ def record_private_blocks(keep):
         return record_private(keep)
 
 
+def record_stopped(keep, use=dict):
+    """Stops a run at its first checkpoint. `use` returns what else its model gives."""
+    command = "run tiny.diamond --out run"
+    stop_midway(command)
+    stored = describe_run("run") | use()
+    keep()
+    result = select_result(call_json(command))
+    resumed = describe_run("run") | use() | {"result": result}
+    return {"stored": stored, "resumed": resumed, "log": read_log("run")}
+
+
+def record_chats(keep):
+    command = "sample run --chat --prompt rose --tokens 6 --temperature 0"
+    return record_stopped(keep, lambda: {"answer": call(command)})
+
+
+def record_imported(keep):
+    """Imports a text classifier with random weights, which needs PyTorch."""
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    import torch
+    import transformers
+
+    torch.manual_seed(0)
+    sizes = {"dim": 4, "hidden_dim": 4, "n_layers": 1, "n_heads": 1, "vocab_size": 8}
+    config = transformers.DistilBertConfig(
+        **sizes, max_position_embeddings=6, initializer_range=0.5
+    )
+    with tempfile.TemporaryDirectory() as theirs:
+        transformers.DistilBertForSequenceClassification(config).save_pretrained(theirs)
+        tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_file="words.json")
+        tokenizer.save_pretrained(theirs)
+        call(f"import {theirs} --to base --classes 2 --length 6")
+
+    def predict():
+        predicted = diamond.predict("run", "notes.csv")["probabilities"]
+        return {"probabilities": predicted.tolist()}
+
+    return record_stopped(keep, predict)
+
+
+def record_study(keep):
+    """Keeps a finished fit with the tables of its report, and one that was stopped."""
+    stop_midway("run tiny.diamond --out stopped")
+    stored = call_json("run tiny.diamond --out run")
+    keep()
+    call("report run --to report.html")
+    page = Path("report.html").read_text()
+    return {
+        "stored": stored,
+        "resumed": call_json("run tiny.diamond --out stopped"),
+        "cells": re.findall("<td[^>]*>(.*?)</td>", page),
+    }
+
+
 def record_bucket(keep):
     """Keeps each object of a bucket in memory as a file under `objects`."""
     store, command = MemoryStore(), f"run tiny.diamond --out {URL}"
@@ -144,24 +206,30 @@ def record_bucket_rows(keep):
 
 
 def start(command, **pipes):
-    words = [sys.executable, "-m", "diamond.runtime.cli", *command.split()]
+    words = [sys.executable, "-c", NAMELESS_COMMAND, *command.split()]
     return subprocess.Popen(words, stdout=subprocess.PIPE, text=True, **pipes)
 
 
-def serve(steps, invitations):
-    """Serves to two sites, which it invites unless they have their invitations."""
+def serve(steps, invitations, flags="", is_named=False):
+    """Serves to one site for each table, and invites those without an invitation."""
     command = f"serve tiny.diamond --out run --listen {ADDRESS} --format json"
     server = start(f"{command} --set train.steps={steps}", stderr=subprocess.PIPE)
     assert any("listening" in line for line in server.stderr)
-    invitations += [invite(site) for site in range(len(invitations), 2)]
-    sites = [start(f"join {x} --yes --out site{i}") for i, x in enumerate(invitations)]
-    if [site.wait() for site in sites] != [0, 0]:
+    uninvited = range(len(invitations), len([*Path().glob("site?.csv")]))
+    invitations += [invite(site, is_named) for site in uninvited]
+    sites = [
+        start(f"join {word} --yes --out site{i} {flags.format(site=i)}")
+        for i, word in enumerate(invitations)
+    ]
+    if {site.wait() for site in sites} != {0}:
         server.kill()
     return select_result(json.loads(server.communicate()[0]))
 
 
-def invite(site):
-    return call(f"invite run --site {site}").strip()
+def invite(site, is_named=False):
+    """Returns an invitation, which is of format 2 if it has the site's name."""
+    name = f"--name Clinic{site}" * is_named
+    return call(f"invite run --site {site} {name}").strip()
 
 
 def record_served(keep):
@@ -171,6 +239,23 @@ def record_served(keep):
     keep()
     resumed = serve(8, invitations)
     return {"stored": stored, "resumed": resumed, "used": invitations, "unused": unused}
+
+
+def record_named_sites(keep, flags):
+    """Records a served run with its status and a site's audit, before and after."""
+    invitations = []
+
+    def train(steps):
+        result = serve(steps, invitations, flags, is_named=True)
+        return describe_run("run") | {
+            "result": result,
+            "site status": call_json("status site0")[0],
+            "audit": call_json("audit site0"),
+        }
+
+    stored = train(4)
+    keep()
+    return {"stored": stored, "resumed": train(8), "used": invitations}
 
 
 def record_sweep(keep):
@@ -205,7 +290,16 @@ RECORDERS = {
     "private_blocks": record_private_blocks,
     "bucket": record_bucket,
     "bucket_rows": record_bucket_rows,
-    "sums": partial(record_run, steps=4),  # last, since it leaves JAX in 64 bits
+    "masked": partial(record_named_sites, flags="--agreed-by Steward"),
+    "private_served": partial(
+        record_named_sites, flags="--policy policy{site}.diamond"
+    ),
+    "queued": record_stopped,
+    "chats": record_chats,
+    "imported": record_imported,
+    # These come last, since they leave JAX in 64 bits.
+    "sums": partial(record_run, steps=4),
+    "study": record_study,
 }
 
 

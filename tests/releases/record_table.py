@@ -21,7 +21,7 @@ def record(folder):
             expected[steps] = predicted["probabilities"].tolist()
             if steps == 4:  # a lock names the host that wrote it
                 shutil.copytree(
-                    out, folder / "run", ignore=shutil.ignore_patterns("*lock*")
+                    out, folder / "run", ignore=shutil.ignore_patterns("*.lock")
                 )
     (folder / "expected.json").write_text(json.dumps(expected) + "\n")
 

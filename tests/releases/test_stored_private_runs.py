@@ -11,7 +11,7 @@ import pytest
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.privacy.ledger import read_ledger
-from tests.releases.expected import assert_has, assert_weights, read_lines
+from tests.releases.expected import assert_has, assert_weights, drop_wording, read_lines
 
 COMMAND = ("run", "tiny.diamond", "--policy=policy.diamond", "--format=json")
 FEATURES = ["private", "private_files", "private_blocks"]
@@ -27,12 +27,6 @@ def copy_private(copy_release, monkeypatch):
         return copy_release(f"d1d4dddc/{feature}")
 
     return copy
-
-
-def drop_wording(status):
-    """Returns a status without the sentences of its promise, which may be reworded."""
-    numbers = {k: status["privacy"][k] for k in ("epsilon", "delta", "steps", "used")}
-    return status | {"privacy": numbers}
 
 
 def count_booked_draws():

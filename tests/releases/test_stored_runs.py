@@ -154,3 +154,19 @@ def test_a_later_format_is_not_taken_for_damage(copy_release):
     write_manifest(dataclasses.replace(read_manifest(STEP), format=4), STEP)
     with pytest.raises(SetupError, match=r"has format 4.*upgrade"):
         diamond.export("run", "w.safetensors")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("folder", "inputs"), [("table", "visits.csv"), ("images", "scans")]
+)
+def test_a_run_of_format_3_predicts_and_resumes(folder, inputs, copy_release):
+    """The files are those of the two tests of format 1, which read them differently."""
+    expected = copy_release(f"d1d4dddc/{folder}")
+    found = diamond.predict("run", inputs)["probabilities"]
+    np.testing.assert_allclose(found, expected["4"], 0, 1e-6)
+    stored_log = Path("run/metrics.jsonl").read_text()
+    diamond.run(diamond.load(f"{Path(inputs).stem}.diamond", "train.steps=8"), "run")
+    assert Path("run/metrics.jsonl").read_text().startswith(stored_log)
+    found = diamond.predict("run", inputs)["probabilities"]
+    np.testing.assert_allclose(found, expected["8"], 0, 1e-5)

@@ -1,0 +1,103 @@
+"""Imported models, chats, studies and queued rounds of a release open and go on.
+
+`record_features.py` wrote the folders, and stopped each run at its first checkpoint.
+The run of `queued` then had two rounds in flight.
+"""
+
+import re
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import diamond
+from diamond.runtime.cli.command import diamondc
+from diamond.runtime.cli.guard import run_guarded
+from tests.releases.expected import assert_has, assert_weights, read_lines
+
+FEATURES = ["queued", "chats", "imported"]
+COMMAND = ("run", "tiny.diamond", "--format=json")
+
+
+@pytest.fixture
+def copy_feature(copy_release):
+    return lambda feature: copy_release(f"d1d4dddc/{feature}")
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_a_stopped_run_opens(feature, copy_feature, call_json):
+    stored = copy_feature(feature)["stored"]
+    [status] = call_json("status", "run", "--format=json")
+    assert_has(status, stored["status"])
+    # An export merges adapters and averages replicas, which rounds.
+    assert_weights("run", stored["weights"], atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("feature", FEATURES)
+def test_a_stopped_run_goes_on(feature, copy_feature, call_json):
+    expected = copy_feature(feature)
+    log = Path("run/metrics.jsonl")
+    stored = log.read_text()
+    assert_has(call_json(*COMMAND, "--out=run"), expected["resumed"]["result"])
+    assert_weights("run", expected["resumed"]["weights"], atol=1e-5)
+    # A run that began anew would reach the same losses, but with other timings.
+    assert log.read_text().startswith(stored)
+    assert_has(read_lines(log), expected["log"])
+
+
+@pytest.mark.slow
+def test_an_imported_folder_trains_anew(copy_feature, call_json):
+    resumed = copy_feature("imported")["resumed"]
+    assert_has(call_json(*COMMAND, "--out=another"), resumed["result"])
+    assert_weights("another", resumed["weights"], atol=1e-5)
+
+
+@pytest.mark.slow
+def test_the_run_of_an_imported_model_predicts_without_its_folder(copy_feature):
+    stored = copy_feature("imported")["stored"]
+    shutil.rmtree("base")
+    found = diamond.predict("run", "notes.csv")["probabilities"]
+    np.testing.assert_allclose(found, stored["probabilities"], 0, 1e-6)
+
+
+@pytest.mark.slow
+def test_a_chat_model_answers_without_its_folder(copy_feature, capsys):
+    stored = copy_feature("chats")["stored"]
+    shutil.rmtree("base")
+    command = "sample run --chat --prompt rose --tokens 6 --temperature 0"
+    assert run_guarded(diamondc, command.split()) == 0
+    assert capsys.readouterr().out == stored["answer"]
+
+
+def select_findings(result):
+    """Returns the numbers of a study's result. Its notes may be reworded."""
+    tables = {name: x for name, x in result["tables"].items() if name != "notes"}
+    return {key: result[key] for key in ("steps", "loss", "table")} | {"tables": tables}
+
+
+def test_a_study_has_its_tables(copy_feature):
+    stored = select_findings(copy_feature("study")["stored"])
+    assert_has(diamond.tabulate("run"), stored["table"])
+    tables = {name: diamond.tabulate("run", name) for name in stored["tables"]}
+    assert_has(tables, stored["tables"])
+
+
+@pytest.mark.slow
+def test_the_report_of_a_study_has_its_figures(copy_feature):
+    figures = {
+        cell for cell in copy_feature("study")["cells"] if re.match(r"-?\d", cell)
+    }
+    assert run_guarded(diamondc, ["report", "run", "--to=report.html"]) == 0
+    page = Path("report.html").read_text()
+    assert figures and figures <= {*re.findall("<td[^>]*>(.*?)</td>", page)}
+
+
+@pytest.mark.slow
+def test_a_stopped_study_goes_on(copy_feature, call_json):
+    resumed = copy_feature("study")["resumed"]
+    log = Path("stopped/metrics.jsonl")
+    stored = log.read_text()
+    assert_has(call_json(*COMMAND, "--out=stopped"), select_findings(resumed))
+    assert log.read_text().startswith(stored)
