@@ -3,9 +3,11 @@
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from diamond.runtime.checkpoints import identity
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 
@@ -34,5 +36,23 @@ def copy_release(tmp_path, monkeypatch):
         shutil.copy(HERE / "points.npz", tmp_path)
         monkeypatch.chdir(tmp_path)
         return json.loads(Path("expected.json").read_text())
+
+    return copy
+
+
+@pytest.fixture
+def copy_trials(copy_release, monkeypatch):
+    """Copies trials, and reports the versions of the libraries that trained them.
+
+    Their digests include those versions on purpose, so that an upgrade trains anew.
+    All else in a digest is computed by the code under test.
+    """
+
+    def copy(feature):
+        expected = copy_release(f"b95044f4/{feature}")
+        versions = expected["versions"] | {"diamondc": "99.0"}  # Any later release.
+        libraries = SimpleNamespace(version=versions.__getitem__)
+        monkeypatch.setattr(identity, "metadata", libraries)
+        return expected
 
     return copy

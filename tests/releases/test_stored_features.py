@@ -5,11 +5,9 @@
 
 import dataclasses
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from diamond.runtime.checkpoints import identity
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.invitation import (
@@ -25,24 +23,6 @@ RELEASE = "b95044f4"
 @pytest.fixture
 def copy_feature(copy_release):
     return lambda feature: copy_release(f"{RELEASE}/{feature}")
-
-
-@pytest.fixture
-def copy_trials(copy_feature, monkeypatch):
-    """Copies trials, and reports the versions of the libraries that trained them.
-
-    Their digests include those versions on purpose, so that an upgrade trains anew.
-    All else in a digest is computed by the code under test.
-    """
-
-    def copy(feature):
-        expected = copy_feature(feature)
-        versions = expected["versions"] | {"diamondc": "99.0"}  # Any later release.
-        libraries = SimpleNamespace(version=versions.__getitem__)
-        monkeypatch.setattr(identity, "metadata", libraries)
-        return expected
-
-    return copy
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ then: keep the old form in the layer's `deprecated.py`.
 """
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,14 @@ replicas over site {
   consistency = synchronous for period steps, then local(every = period)
   compression = int8(exclude = ["*bias"])
 }
+"""
+OPEN = """\
+model mlp { width = 512; layers = 2 }
+data digits { batch = 64 }
+train { steps = 400; optimizer = adam(lr = 0.001) }
+mesh { site = 2 }
+hardware { link site = 1 Mbit/s, 20 ms; device = a100; price = 2 USD/h }
+replicas over site { consistency = local(every = auto) }
 """
 
 
@@ -92,6 +101,32 @@ def test_json_keys(hold, call_json, copy_release):
         outputs[path.name] = json.loads(path.read_text())
     hold(
         "json", (pair for item in outputs.items() for pair in surface.list_keys(*item))
+    )
+
+
+def test_json_keys_of_features(hold, call_json, copy_release, copy_trials, tmp_path):
+    """`serve`, `join` and `launch` print the keys of `run`."""
+    commands = [
+        ("audit", "masked", "audit site0"),
+        ("status of sites", "masked", "status run site0"),
+        ("status with privacy", "private", "status run"),
+        ("explain with privacy", "private", "explain tiny.diamond"),
+        ("run of a study", "study", "run tiny.diamond --out run"),
+    ]
+    outputs = {}
+    for name, feature, command in commands:
+        shutil.rmtree(tmp_path / "run", ignore_errors=True)
+        copy_release(f"d1d4dddc/{feature}")
+        outputs[name] = call_json(*command.split(), "--format=json")
+    outputs["explain with privacy"]["plan"] = None  # The test above has its keys.
+    Path("open.diamond").write_text(OPEN)
+    outputs["plan"] = call_json("plan", "open.diamond", "--format=json")
+    copy_trials("sweep")  # Its trials have used up the time below, so none is trained.
+    sweep = "sweep tiny.diamond --out sweeps --for 1s --format json"
+    outputs["sweep"] = call_json(*sweep.split())
+    hold(
+        "json_of_features",
+        (pair for item in outputs.items() for pair in surface.list_keys(*item)),
     )
 
 
