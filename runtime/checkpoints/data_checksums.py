@@ -7,9 +7,13 @@ is read, and the training loop saves the checksums before every checkpoint:
       0.npz     one uint32 array per data file, written by rank 0
 
 A rank may read different blocks after a restart, so it loads the records of all ranks.
+
+A private run keeps no such records, since the blocks that it has read are its secret
+samples. `privacy/fingerprints.py` tells how it recognizes its data instead.
 """
 
 import io
+import shutil
 import zipfile
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -34,6 +38,7 @@ class ChecksumStore:
         rank: Index of this process.
         data_files: Files that are read block by block, keyed by name. If empty, the
             store does nothing.
+        is_secret: Whether nobody may learn which blocks were read.
 
     Example:
         >>> import tempfile
@@ -55,6 +60,7 @@ class ChecksumStore:
     directory: Path
     rank: int
     data_files: Mapping[str, BlockChecksums]
+    is_secret: bool = False
 
     def load(self) -> None:
         """Passes the saved checksums to the data files, for verifying their reads.
@@ -63,7 +69,7 @@ class ChecksumStore:
             DataError: If a block that has already been read does not match.
             SetupError: If a record is unreadable or malformed.
         """
-        if not self.data_files:
+        if not self.data_files or (self.is_secret and not self.directory.exists()):
             return
         with wrap_os_errors(f"{self.directory} cannot be read"):
             files.make_directory(self.directory)
@@ -81,7 +87,9 @@ class ChecksumStore:
         Raises:
             RunError: If the record cannot be written.
         """
-        if not self.data_files:
+        if self.is_secret:  # A private run of format 3 has left records.
+            shutil.rmtree(self.directory, ignore_errors=True)
+        if self.is_secret or not self.data_files:
             return
         checksums: dict[str, Any] = {
             name: file.checksums for name, file in self.data_files.items()

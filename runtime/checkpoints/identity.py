@@ -172,9 +172,16 @@ def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
 
     Old checkpoints have one digest for all arrays. If the dataset still matches it, the
     current digests are substituted. Files that a policy knows by number, now or then,
-    are recognized by their digests. Other metadata is returned unchanged.
+    are recognized by their digests, and so are those that a private run of format 3
+    has listed. Other metadata is returned unchanged.
     """
     fields = _read_strings(saved, "fields")
+    if fingerprint.merged:
+        # A process knows only the files of its own sites, and the others check theirs.
+        if not {*fingerprint.merged.values()} <= {*fields.values()}:
+            return saved
+        settings = {key: x for key, x in fields.items() if CONTENTS_KEY not in key}
+        return {**saved, "fields": {**fingerprint.digests, **settings}}
     for key in [key for key in fingerprint.digests if key not in fields]:
         for old, digest in fields.items():
             is_same = (

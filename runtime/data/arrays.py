@@ -83,6 +83,7 @@ def open_arrays(
     loss: Loss = DEFAULT_LOSS,
     log: LogFn = no_log,
     model: Model | None = None,
+    is_private: bool = False,
 ) -> ArrayDataset:
     """Opens two arrays of an `.npz` archive, or a pair of `.npy` files.
 
@@ -96,6 +97,7 @@ def open_arrays(
         loss: Training loss, which determines whether targets are classes.
         log: Receives the range of the inputs if they look unnormalized.
         model: Determines what `labels` and `attention_mask` mean.
+        is_private: Whether to refuse `labels` whose meaning a single row could change.
 
     Raises:
         DataError: If a file or key is missing, an array is not numeric, the shapes
@@ -108,7 +110,7 @@ def open_arrays(
     def prepare(file: str, x: NamedArray, y: NamedArray, mask: Any = None) -> Any:
         _check_arrays(file, x, y)
         name = Path(config.targets).name.removesuffix(".npy")
-        rows = align_tokens(x.rows, y.rows, mask, name, model, loss, log)
+        rows = align_tokens(x.rows, y.rows, mask, name, model, loss, log, is_private)
         return x._replace(rows=rows[0]), y._replace(rows=rows[1])
 
     if Path(config.file).suffix == ".npy":

@@ -128,6 +128,9 @@ class Fingerprint:
             inputs, such as the tokenizer, class names or column means.
         flow: For each site, how many rows of a table were left out and used.
         scans: What sites with tables of their own have said of them, by site.
+        merged: Under `privacy`, the digests of the local files, which `digests` has
+            only as one. Neither these nor the checksums of `files` may then be stored
+            or sent. See `privacy/fingerprints.py`.
     """
 
     digests: Mapping[str, str]
@@ -137,6 +140,7 @@ class Fingerprint:
     preprocessing: Mapping[str, Any] = field(default_factory=dict)
     flow: Sequence[Mapping[str, int | None]] = ()
     scans: Mapping[int, Any] = field(default_factory=dict)
+    merged: Mapping[str, str] = field(default_factory=dict)
 
     def __call__(self) -> str:
         """Deprecated: returns one SHA-256 of all data, as `fingerprint()` used to."""

@@ -99,7 +99,12 @@ class ImageDataset(ArrayDataset):
 
 
 def open_images(
-    config: Images, root: Path, seed: int, log: LogFn = no_log, model: object = None
+    config: Images,
+    root: Path,
+    seed: int,
+    log: LogFn = no_log,
+    model: object = None,
+    is_private: bool = False,
 ) -> ImageDataset:
     """Opens a directory of images, decoding them if they are not cached yet.
 
@@ -109,6 +114,7 @@ def open_images(
         seed: Seed for shuffling and augmentation.
         log: Receives the class names and notices about decoding and upscaling.
         model: If it is imported, it decides size, channels and crop.
+        is_private: Whether to refuse images whose depth a single one would decide.
 
     Returns:
         A dataset with `x` of shape `[batch, height, width, channels]` and labels `y`
@@ -133,7 +139,7 @@ def open_images(
     if len(untrained := np.setdiff1d(labels, labels[train_rows])):
         log(f"all images of the class `{class_names[untrained[0]]}` are held out")
     height, width = framing.size
-    dtype = _probe_images(paths, (height, width), log)
+    dtype = _probe_images(paths, (height, width), log, is_private)
     pixels = _decode_cached(paths, framing, dtype, root, log)
     marker = format_1.MARKER if format_1.is_active() else {}
     file_names = [path.name for path in paths]
@@ -182,11 +188,11 @@ def _check_held_out(
 
 
 def _probe_images(
-    paths: Sequence[Path], size: tuple[int, int], log: LogFn
+    paths: Sequence[Path], size: tuple[int, int], log: LogFn, is_private: bool
 ) -> np.dtype[Any]:
     """Inspects a sample, notes upscaling, and returns the cache's dtype."""
     new_height, new_width = size
-    has_deep, notices = False, []
+    deep, notices = [], []
     sample, is_format_1 = paths[:: len(paths) // MAX_PROBES + 1], format_1.is_active()
     if is_format_1:
         format_1.warn_of_pixels(sample, log)
@@ -194,7 +200,8 @@ def _probe_images(
         try:
             with Image.open(path) as image:
                 width, height = image.size
-                has_deep |= not is_format_1 and find_white(image, path) != MAX_8_BITS
+                if not is_format_1 and find_white(image, path) != MAX_8_BITS:
+                    deep.append(path)
         except READ_ERRORS:
             continue  # reported when the image is decoded
         if height < new_height or width < new_width:
@@ -204,8 +211,14 @@ def _probe_images(
             )
     if notices:
         log(notices[0])
+    # Without that image, any deep ones outside the sample would lose their shades.
+    if is_private and len(deep) == 1 and len(sample) < len(paths):
+        raise DataError(
+            f"{deep[0]} alone of a sample has more than 8 bits, so it would decide the "
+            "depth of all images, which `privacy` cannot hide: save all in one depth"
+        )
     # In 8 bits, a 12-bit scan in a 16-bit file would have only 16 shades.
-    return np.dtype("<u2" if has_deep else "u1")
+    return np.dtype("<u2" if deep else "u1")
 
 
 def _decode_cached(

@@ -54,6 +54,8 @@ def open_data(
     loss: Loss = DEFAULT_LOSS,
     log: LogFn = no_log,
     base: str | None = None,
+    *,
+    is_private: bool = False,
 ) -> Dataset:
     """Returns the dataset that `config` describes.
 
@@ -65,6 +67,8 @@ def open_data(
         loss: Training loss, which determines whether targets are classes.
         log: Receives progress messages, e.g. about slow file conversions.
         base: The pretrained model's directory, whose template and tokenizer chats use.
+        is_private: Whether to refuse arrays and images in which a single example could
+            decide how all the others are read.
 
     Raises:
         DataError: If the data is missing or invalid.
@@ -78,7 +82,7 @@ def open_data(
         case Digits():
             return open_digits(config, seed)
         case Arrays():
-            return open_arrays(config, root, seed, loss, log, model)
+            return open_arrays(config, root, seed, loss, log, model, is_private)
         case Table():
             with explain_missing_library("table", "pyarrow"):
                 from diamond.runtime.data.table.open import scan_table
@@ -102,7 +106,7 @@ def open_data(
         case Images():
             with explain_missing_library("images", "Pillow"):
                 from diamond.runtime.data.images import open_images
-            return open_images(config, root, seed, log, model)
+            return open_images(config, root, seed, log, model, is_private)
         case _:  # a plugin, which opens itself
             dataset: Dataset = config.open()
             return dataset

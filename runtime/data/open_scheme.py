@@ -162,11 +162,16 @@ def _scan_table(
 ) -> "ScannedTable":
     """Scans a table, and checks that its statistics may leave."""
     with explain_missing_library("table", "pyarrow"):
+        from diamond.runtime.data.table.forms import refuse_close_calls
         from diamond.runtime.data.table.limits import scan_within_limits
         from diamond.runtime.data.table.open import scan_table
     if limits is None:
-        return scan_table(config, root, scheme.train.loss, log, scheme.model)
-    return scan_within_limits(config, log, limits)
+        table = scan_table(config, root, scheme.train.loss, log, scheme.model)
+    else:
+        table = scan_within_limits(config, log, limits)
+    if scheme.train.privacy:
+        refuse_close_calls(table.cohort.blocks, table.cohort.ranges, config)
+    return table
 
 
 def _open_other(
@@ -179,7 +184,8 @@ def _open_other(
     if isinstance(config, Chats) and train.privacy:
         # Packed, one conversation would decide which rows the others are in.
         config = dataclasses.replace(config, pack=False)
-    source = open_data(config, root, train.seed, scheme.model, train.loss, log, base)
+    settings = train.seed, scheme.model, train.loss, log, base
+    source = open_data(config, root, *settings, is_private=bool(train.privacy))
     if isinstance(getattr(source, "flat", None), SiteDataset):
         raise DataError("move `partition` from the plugin to the scheme's `data` block")
     data = to_rows(source) if get_partition(scheme) else source

@@ -5,22 +5,27 @@ only read regular files inside the directory that contains it, called `root` her
 Absolute paths, `..` and symlinks that escape `root` are rejected.
 """
 
+import contextlib
 import fnmatch
 import hashlib
+import json
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from diamond.dsl.legality.data import find_path_problem
 from diamond.runtime.data.dataset import CONTENTS_KEY
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage import files
+from diamond.runtime.storage.untrusted_json import parse_json
 
 # Subdirectory of `root` for decoded images, tokenized text and converted tables.
 CACHE_DIR = ".diamond"
 # Arrays up to this size are loaded into memory, and larger ones are read in blocks. The
 # two are fingerprinted differently, so changing the limit would break checkpoints.
 MAX_EAGER_BYTES = 64 * 2**20
+MAX_CACHED_BYTES = 256 * 2**20  # of a result that `load_cached` keeps
 # Files and directories that Windows, macOS and Synology add and hide without a dot.
 SYSTEM_NAMES = ("Thumbs.db", "desktop.ini", "__MACOSX", "@eaDir")
 
@@ -42,6 +47,24 @@ def make_cache_dir(root: Path) -> Path:
 def make_cache_key(identity: bytes) -> str:
     """Returns a short hash of `identity`, for use as a file name in the cache."""
     return hashlib.sha256(identity).hexdigest()[:16]
+
+
+def load_cached(root: Path, key: object, compute: Callable[[], Any]) -> Any:
+    """Returns `compute()` as JSON would, from the cache if that has it under `key`.
+
+    The `repr` of `key` must change whenever the result would.
+    """
+    name = f"{make_cache_key(repr(key).encode())}.json"
+    with contextlib.suppress(OSError, ValueError):  # The file is missing or corrupt.
+        text = files.read_regular(root / CACHE_DIR, name, MAX_CACHED_BYTES)
+        digest, _, content = text.partition(b"\n")
+        if digest.decode() == make_cache_key(content):
+            return parse_json(content)
+    content = json.dumps(compute()).encode()
+    with contextlib.suppress(OSError):  # The next start simply computes it again.
+        text = f"{make_cache_key(content)}\n".encode() + content
+        files.write_atomic(make_cache_dir(root), name, text)
+    return json.loads(content)
 
 
 def stat_file(path: Path) -> tuple[int, int]:

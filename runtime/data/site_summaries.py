@@ -200,7 +200,8 @@ def gather_site_metadata(
         return data
     own, check = list(data.summaries), partial(check_summary, keys=_FILE_KEYS)
     whole = _combine_sites(data.datasets, coalesce(own, all_gather(own), check))
-    fingerprint = dataclasses.replace(whole.fingerprint, scans=data.fingerprint.scans)
+    scans, merged = data.fingerprint.scans, data.fingerprint.merged
+    fingerprint = dataclasses.replace(whole.fingerprint, scans=scans, merged=merged)
     return dataclasses.replace(whole, fingerprint=fingerprint)
 
 

@@ -19,7 +19,14 @@ IGNORE = "`loss = cross_entropy(ignore = -100)`"
 
 
 def align_tokens(
-    x: Any, y: Any, mask: Any, name: str, model: Model | None, loss: Loss, log: LogFn
+    x: Any,
+    y: Any,
+    mask: Any,
+    name: str,
+    model: Model | None,
+    loss: Loss,
+    log: LogFn,
+    is_private: bool = False,
 ) -> tuple[Any, Any]:
     """Returns inputs that need no mask, and their targets, which are called `name`."""
     has_tokens = len(x.shape) == 2 and x.dtype.kind in "iu" and len(x)
@@ -36,7 +43,7 @@ def align_tokens(
     if x.shape != y.shape:  # An imported classifier takes -1 for padding.
         return x if mask is None else np.where(mask, x.astype(np.int32), -1), y
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
-    shifts = _needs_shift(x, y, name, ignore, log)
+    shifts = _needs_shift(x, y, name, ignore, log, is_private)
     if mask is not None and (shifts or np.any(mask[:, 1:] > mask[:, :-1])):
         if np.count_nonzero(np.diff(mask, prepend=0, append=0), axis=1).max() > 2:
             raise DataError(f"`{MASK}` has zeros amid a row's tokens: pad at its ends")
@@ -53,7 +60,9 @@ def align_tokens(
     return x, y
 
 
-def _needs_shift(x: Any, y: Any, name: str, ignore: int | None, log: LogFn) -> bool:
+def _needs_shift(
+    x: Any, y: Any, name: str, ignore: int | None, log: LogFn, is_private: bool
+) -> bool:
     """Tells by the values, since some users have shifted their `labels` themselves."""
     is_lazy = isinstance(y, BlockRows)
     if is_lazy or isinstance(x, BlockRows):
@@ -63,6 +72,13 @@ def _needs_shift(x: Any, y: Any, name: str, ignore: int | None, log: LogFn) -> b
     are_inputs = same.sum() > counts.sum() / 2 and same[:, :-1].sum() > following.sum()
     # An end token may replace padding. Other changes are what the model is to learn.
     if name != LABELS or not are_inputs or len(np.unique(y[counts & ~same])) > 1:
+        if is_private and name == LABELS and _is_close_call(y, counts, same, following):
+            raise DataError(
+                f"`{LABELS}` nearly copies the inputs, so a single row could decide "
+                "whether all rows are shifted by one token, which `privacy` cannot "
+                "hide: mend the rows whose labels differ from their tokens, or store "
+                "the targets as they are to be trained, under another name"
+            )
         if are_inputs or (name == LABELS and following.sum() < counts.sum() / 2):
             log(
                 f"warning: the targets `{name}` are not the next tokens, and are "
@@ -75,3 +91,26 @@ def _needs_shift(x: Any, y: Any, name: str, ignore: int | None, log: LogFn) -> b
         raise DataError(f"`{name}` has no target for the last token: use {IGNORE}")
     log(f"`{name}` is shifted by one token, as in `transformers`")
     return True
+
+
+def _is_close_call(y: Any, counts: Any, same: Any, following: Any) -> bool:
+    """Returns whether labels that are not shifted might be, if one row were replaced.
+
+    A private run refuses such labels. Two data sets that differ in one row, and that
+    it both accepts, are then shifted alike.
+
+    Args:
+        y: The labels, `[rows, tokens]`.
+        counts: Marks those that are not ignored.
+        same: Marks those that equal their input.
+        following: Marks those that equal the next input.
+    """
+    # One row can add its length to one side of a comparison, and take it off the other.
+    margin = 2 * y.shape[1]
+    may_be_inputs = (
+        same.sum() + margin > counts.sum() / 2
+        and same[:, :-1].sum() + margin > following.sum()
+    )
+    # If both halves of the rows have several changed labels, no one row has them all.
+    changed = (y[half::2][(counts & ~same)[half::2]] for half in (0, 1))
+    return may_be_inputs and any(len(np.unique(values)) <= 1 for values in changed)

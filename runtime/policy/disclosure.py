@@ -57,7 +57,9 @@ def describe_statistics(
     lines = [
         "the numbers of training and held-out examples, and the shape of an example"
     ]
-    if has_digests:
+    if has_digests and scheme.train.privacy:
+        lines.append("one digest of all its files")
+    elif has_digests:
         lines.append(
             "a digest of each file, and its name (under a policy, only one that the "
             "scheme spells out)"

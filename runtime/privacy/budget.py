@@ -217,7 +217,7 @@ def open_batches(
             )
         ledger.runs, ledger.promise = (
             {name: wanted},
-            make_promise(scheme, policies.values()),
+            make_promise(scheme, policies.values(), ledger.promise),
         )
     _describe_budget(scheme, data, sampling, wanted, saved_step, note)
     # The run's own file comes last, so that a policy's refusal leaves it unused.

@@ -1,11 +1,17 @@
-"""Says what a private run promises, in the same words for every command."""
+"""Says what a private run promises, in the same words for every command.
 
-from collections.abc import Iterable, Mapping
+Whatever a private run stores or sends must be covered by the noise, or be named in the
+promise's list of exceptions. `tests/runtime/privacy/test_neighbours.py` holds runs on
+every kind of data to that list.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.dsl.vocabulary import Chats, Images, Policy, Scheme, Table, Text
+from diamond.dsl.vocabulary.imported import get_folder
 from diamond.runtime.failures import SetupError
 from diamond.runtime.privacy.ledger import edit_ledger, read_ledger
 from diamond.runtime.storage.run_layout import PRIVACY_FILE
@@ -18,6 +24,16 @@ _UNITS: dict[type, str] = {
     Text: "one window of training text; a document with several is not covered",
 }
 _ANY_UNIT = "one training example; a person with several examples is not covered"
+# These exceptions outlast a change of the scheme. A run recognizes them by their words,
+# which therefore must not change.
+_PRETRAINED = "whatever the pretrained weights have learned of the same rows"
+_CHOSEN = "which checkpoint `keep` or `stop` chooses, by held-out metrics without noise"
+_OLD_FILES = (
+    "what diamondc 0.3.0 stored of this run: each data file's name and digest in its "
+    "checkpoints, and the sampled rows of large files in `blocks/`; also any "
+    "pretrained weights, and any choice by `keep` or `stop`"
+)
+_OLD_MARK = "digests in the run directory"  # Only 0.3.0 began an exception in this way.
 
 
 def keeps_evaluations(policies: Iterable[Policy | None]) -> bool:
@@ -25,22 +41,46 @@ def keeps_evaluations(policies: Iterable[Policy | None]) -> bool:
     return any(policy and policy.epsilon is not None for policy in policies)
 
 
-def make_promise(scheme: Scheme, policies: Iterable[Policy] = ()) -> dict[str, Any]:
-    """Returns the promise as JSON data, which is empty without `privacy`."""
+def make_promise(
+    scheme: Scheme,
+    policies: Iterable[Policy] = (),
+    earlier: Mapping[str, Any] | None = None,
+) -> dict[str, Any]:
+    """Returns the promise as JSON data, which is empty without `privacy`.
+
+    Args:
+        scheme: What is trained.
+        policies: Those of the local sites, besides the scheme's own.
+        earlier: The promise of the run that is resumed. An exception that its steps
+            have made use of still applies, even if the scheme no longer has it.
+    """
     if (privacy := scheme.train.privacy) is None:
         return {}
     is_kept = keeps_evaluations([*policies, scheme.policy])
+    lasting = {
+        _PRETRAINED: scheme.train.pretrained or get_folder(scheme.model),
+        _CHOSEN: scheme.train.keep or scheme.train.stop,
+        _OLD_FILES: False,
+    }
+    used = _list_outside(earlier or {})
     outside = [
+        *(line for line, applies in lasting.items() if applies or line in used),
         "the numbers of rows, the shape of an example, and the names of columns, "
         "classes and categories",
+        *_list_table_exceptions(scheme),
         "each row's place, and so any value by which rows are sorted, held out or "
         "dealt to sites, such as an image's class",
         "the held-out examples: their metrics have no noise"
         + ", and stay at the site" * is_kept,
-        "digests in the run directory, which confirm a guess of one row if the others "
-        "are known",
-        "what `explain` and warnings say of the data, where it is",
-        "other runs on the same rows: their epsilons and deltas add up",
+        "one digest of the data in each checkpoint, which confirms a guess of a row if "
+        "the others in it are known, and shows whether the data has changed",
+        "how long the run takes, and whether it refuses the data",
+        "what `explain`, warnings and errors say of the data, and the cache "
+        "`.diamond`, all of which stay where the data is",
+        "what a plugin or your own code computes from several rows, or has learned "
+        "before this run, and the rounding of floats",
+        "other runs on the same rows, such as a sweep's other trials, even if only the "
+        "best is kept: their epsilons and deltas add up",
     ]
     return {
         "epsilon": privacy.epsilon,
@@ -48,6 +88,29 @@ def make_promise(scheme: Scheme, policies: Iterable[Policy] = ()) -> dict[str, A
         "unit": _UNITS.get(type(scheme.data), _ANY_UNIT),
         "outside": outside,
     }
+
+
+def _list_table_exceptions(scheme: Scheme) -> Iterator[str]:
+    """Yields what a table shows of its rows besides their number and their names."""
+    if not isinstance(table := scheme.data, Table):
+        return
+    yield (
+        "how the table's files are written, such as their quotes and the types of "
+        "their columns, which is detected from the rows unless the scheme states it"
+    )
+    if table.where or table.missing == "drop":
+        yield (
+            "how many rows `where` and `missing = drop` leave out, and which of the "
+            "values that the scheme lists occur"
+        )
+
+
+def _list_outside(promise: Mapping[str, Any]) -> list[Any]:
+    """Returns a stored promise's exceptions, with those that 0.3.0 failed to name."""
+    outside = promise.get("outside")
+    lines = outside if isinstance(outside, list) else []
+    is_old = any(str(line).startswith(_OLD_MARK) for line in lines)
+    return [_OLD_FILES, *lines] if is_old else lines
 
 
 def format_promise(promise: Mapping[str, Any]) -> list[str]:
@@ -71,14 +134,14 @@ def write_promise(run_dir: Path, scheme: Scheme) -> None:
     Raises:
         SetupError: If the directory has a run that has drawn some.
     """
-    if (promise := make_promise(scheme)) or (run_dir / PRIVACY_FILE).exists():
+    if scheme.train.privacy or (run_dir / PRIVACY_FILE).exists():
         with edit_ledger(run_dir / PRIVACY_FILE) as ledger:
             if any(booking.num_drawn for booking in ledger.runs.values()):
                 raise SetupError(
                     f"{run_dir} has a run with `privacy`, whose promise other steps "
                     "would break: resume it as it began, or choose another directory"
                 )
-            ledger.runs, ledger.promise = {}, promise
+            ledger.runs, ledger.promise = {}, make_promise(scheme, (), ledger.promise)
 
 
 def read_promise(run_dir: Path) -> dict[str, Any]:
@@ -89,5 +152,6 @@ def read_promise(run_dir: Path) -> dict[str, Any]:
             counts = [
                 {"steps": x.steps, "used": x.num_drawn} for x in ledger.runs.values()
             ]
-            return ledger.promise | next(iter(counts), {})
+            outside = {"outside": _list_outside(ledger.promise)}
+            return ledger.promise | outside | next(iter(counts), {})
     return {}

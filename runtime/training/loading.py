@@ -22,7 +22,7 @@ from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.site_summaries import gather_site_metadata
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.user_datasets import flatten_dataset
+from diamond.runtime.data.user_datasets import UserDataset, flatten_dataset
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -30,6 +30,7 @@ from diamond.runtime.failures import (
     wrap_value_errors,
 )
 from diamond.runtime.policy.enforcement import check_enforceable
+from diamond.runtime.privacy.fingerprints import merge_digests
 from diamond.runtime.privacy.sampling import number_examples
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together, gather_results
@@ -108,9 +109,12 @@ def load_data(
     if scheme.train.privacy is not None:
         data = number_examples(data)
     flat, template = flatten_dataset(data, scheme.train.precision, note)
+    if scheme.train.privacy is not None:
+        with fail_together(peers):
+            flat = merge_digests(flat, root, note)
     if is_opened_here:
         flat = gather_site_metadata(flat, peers.all_gather)
-    elif flat is not data and isinstance(flat, SiteDataset):  # `diamond.dataset`
+    elif isinstance(data, UserDataset) and isinstance(flat, SiteDataset):
         if len(flat.counts) != count_sites(scheme):
             raise InvalidSchemeError(
                 f"the data has `sites={len(flat.counts)}`, but the scheme has "

@@ -73,8 +73,9 @@ class RunStore:
         self._write_peers = self.peers.open_channel()
         self._write: Future[None] | None = None
         self._cancelled, self._has_saved_inputs = threading.Event(), False
-        files = self.fingerprint.files
-        self._checksums = ChecksumStore(self.run.blocks, self.peers.rank, files)
+        files, is_secret = self.fingerprint.files, bool(self.fingerprint.merged)
+        rank = self.peers.rank
+        self._checksums = ChecksumStore(self.run.blocks, rank, files, is_secret)
         self.checkpoints = CheckpointStore(
             self.run.checkpoints,
             warn=self.warn,

@@ -97,7 +97,7 @@ def open_text(
         make_cache_dir(cache_root)
         files.make_directory(parts_dir)
         with files.lock_directory(parts_dir):
-            index = f"{make_key(hints)}.json"
+            index = f"{make_cache_key(repr(hints).encode())}.json"
             with contextlib.suppress(OSError, ValueError, TypeError, pa.ArrowException):
                 text = files.read_regular(parts_dir, index, MAX_INDEX_BYTES)
                 fields, names = parse_json(text)
@@ -108,11 +108,6 @@ def open_text(
             text = json.dumps([dialect, [part.name for part in parts]]).encode()
             files.write_atomic(parts_dir, index, text)
             return dialect, [ArrowReader(part) for part in parts]
-
-
-def make_key(settings: object) -> str:
-    """Returns a cache key. A release with further settings scans once more."""
-    return make_cache_key(repr(settings).encode())
 
 
 def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:

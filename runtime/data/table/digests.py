@@ -1,28 +1,20 @@
 """Recognizes the files of a table again, for caches of scans and for checkpoints."""
 
-import contextlib
 import hashlib
-import json
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from diamond.runtime.data.paths import (
-    CACHE_DIR,
-    make_cache_dir,
-    make_cache_key,
+    load_cached,
     make_digest_key,
     stat_file,
 )
-from diamond.runtime.data.table.convert import make_key
 from diamond.runtime.data.table.source import RowBlock, count_rows, list_paths
-from diamond.runtime.storage.files import read_regular, write_atomic
-from diamond.runtime.storage.untrusted_json import parse_json
 
 # Bytes hashed at each end of a file. The end of a Parquet file holds its metadata.
 HASHED_BYTES = 64 * 2**10
-MAX_CACHED_BYTES = 256 * 2**20  # size limit for a cached result of a scan
 
 
 def load_or_compute(
@@ -30,17 +22,7 @@ def load_or_compute(
 ) -> Any:
     """Caches the JSON-serializable result of a scan, which can take minutes."""
     versions = [(str(path), *stat_file(path)) for path in list_paths(blocks)]
-    name = f"{make_key((settings, versions, count_rows(blocks).tolist()))}.json"
-    with contextlib.suppress(OSError, ValueError):  # missing or corrupt
-        text = read_regular(root / CACHE_DIR, name, MAX_CACHED_BYTES)
-        digest, _, content = text.partition(b"\n")
-        if digest.decode() == make_cache_key(content):
-            return parse_json(content)
-    content = json.dumps(compute()).encode()
-    with contextlib.suppress(OSError):  # the next start simply scans again
-        text = f"{make_cache_key(content)}\n".encode() + content
-        write_atomic(make_cache_dir(root), name, text)
-    return json.loads(content)
+    return load_cached(root, (settings, versions, count_rows(blocks).tolist()), compute)
 
 
 def hash_file_ends(blocks: Sequence[RowBlock], root: Path) -> dict[str, str]:

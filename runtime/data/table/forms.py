@@ -1,6 +1,6 @@
 """Chooses the form in which a column's text is parsed, such as its decimal mark."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -133,3 +133,44 @@ def choose_form(
         f"{block.locate(row)}: `{shorten(text)}` in column `{name}` can be read in two "
         f"ways: {advice}"
     )
+
+
+def refuse_close_calls(
+    blocks: Sequence[RowBlock], ranges: Mapping[str, ColumnType], config: Table
+) -> None:
+    """Refuses a column in which a single row could decide what other rows mean.
+
+    One `1,5` makes every `1,234` of its column a fraction. A private run cannot hide a
+    row that changes all others, so it departs from a kind's first form only if the
+    scheme says so, or if two rows need the second. Two tables that differ in one row,
+    and that it both accepts, then have the same values in all other rows.
+
+    Args:
+        blocks: All rows of the table, also those that `where` leaves out.
+        ranges: How `within` reads its columns, which may otherwise be names.
+        config: The table's settings.
+
+    Raises:
+        DataError: If there is such a column.
+    """
+    for name, chosen in {**blocks[0].file.types, **ranges}.items():
+        first = FORMS.get(chosen.kind, ("",))[0]
+        if chosen.form == first or getattr(config, SETTINGS[chosen.kind]):
+            continue
+        num_deciding, ambiguous = 0, None
+        for block in blocks:
+            if not is_text(block.file.find_type(name)):
+                continue
+            texts = block.retype({}).read_column(name)
+            own = chosen.convert(texts)
+            usual = chosen._replace(form=first).convert(texts)
+            deciding = pc.and_(own.is_valid(), usual.is_null())
+            num_deciding += pc.sum(deciding, min_count=0).as_py()
+            if (row := pc.index(pc.not_equal(own, usual), True).as_py()) >= 0:
+                ambiguous = ambiguous or (block.locate(row), texts[row].as_py())
+        if ambiguous and num_deciding < 2:
+            raise DataError(
+                f"{ambiguous[0]}: `{shorten(ambiguous[1])}` in column `{name}` can be "
+                "read in two ways, and under `privacy` no single row may decide that: "
+                f"set `{SETTINGS[chosen.kind]} = {chosen.form}` or `{first}`"
+            )

@@ -137,15 +137,18 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
 def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
     """Refuses a filter that differs from a simpler one in too few rows of a site.
 
-    The difference of the two runs' sums would be the sums of those rows.
+    The difference of the two runs' sums would be the sums of those rows. Under
+    `privacy` the noise covers that, and a refusal would itself tell of an outlier. Only
+    `among` is checked then, since others learn which of its values occur.
     """
+    is_private = limits.scheme.train.privacy is not None
     cohort, partition, start = table.cohort, table.config.partition, 0
     tally = RowTally(limits.min_rows, make_row_reader(cohort.blocks))
     for block in cohort.blocks:
         sites: Any = [(None, np.arange(block.num_rows))]
         if isinstance(partition, ByColumn):
             sites = list(_group_rows(block, partition.name)[1])
-        for subject, mask in _iter_differences(table, block):
+        for subject, mask in _iter_differences(table, block, is_private):
             for site, rows in sites:
                 if mask[rows].any():
                     tally.add((subject, site), start + rows[mask[rows]])
@@ -159,7 +162,7 @@ def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
 
 
 def _iter_differences(
-    table: ScannedTable, block: RowBlock
+    table: ScannedTable, block: RowBlock, is_private: bool
 ) -> Iterator[tuple[str, Any]]:
     """Yields the rows on which the filter, a condition or one of its values decides."""
     failures, has_gap, _ = table.cohort.judge(block)
@@ -168,8 +171,11 @@ def _iter_differences(
         if name in table.cohort.required:
             lacks = mark_gaps(block.read_column(name)) & (num_failures == 0)
             yield f"the model leaves out the rows without `{name}`, which are", lacks
-    yield "`where` leaves out", (num_failures > 0) & ~has_gap & ~failures[-1]
+    if not is_private:
+        yield "`where` leaves out", (num_failures > 0) & ~has_gap & ~failures[-1]
     for index, condition in enumerate(table.config.where):
+        if is_private and not isinstance(condition, Among):
+            continue
         name = f"`{condition.column}` in condition {index + 1} of `where`"
         decides = (num_failures == failures[index]) & ~has_gap
         yield f"{name} alone leaves out", decides & failures[index]

@@ -1,0 +1,88 @@
+"""Gives private data a fingerprint that singles out neither a file nor a row.
+
+A run recognizes its data by a digest of each file, under the file's name, and by a
+checksum of each block that it has read. Under `privacy`, these would break the promise.
+A file may be one person's and bear their record number, a block may be one row, and the
+blocks that have been read are the secret sample.
+
+So all of them are merged into one digest for the data, or for each site with files of
+its own, before anything is stored or sent to another process. That digest covers every
+row, whether it is sampled or not, and can confirm a guess only of all rows together.
+"""
+
+import hashlib
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.diagnostics.wording import format_bytes
+from diamond.runtime.data.blocks import BlockChecksums, BlockFile
+from diamond.runtime.data.dataset import (
+    CONTENTS_KEY,
+    Dataset,
+    Fingerprint,
+    LogFn,
+    merge_dicts,
+)
+from diamond.runtime.data.paths import load_cached, stat_file
+from diamond.runtime.data.sites import SiteDataset
+
+
+def merge_digests(data: Dataset, root: Path, log: LogFn) -> Dataset:
+    """Returns the data with one digest in place of those of its files and blocks.
+
+    Args:
+        data: Examples that can be read by number, or sites that have such examples.
+        root: The directory of the data, whose cache remembers large files' digests.
+        log: Is told when a large file has to be read to its end.
+
+    Raises:
+        DataError: If a file cannot be read.
+    """
+    rows: Any = data
+    if not (isinstance(data, SiteDataset) and data.summaries):
+        merged = _merge(data.fingerprint, CONTENTS_KEY, root, log)
+        return replace(rows, fingerprint=merged)  # type: ignore[no-any-return]
+    # Each site has files of its own, and its summary tells the other processes of them.
+    datasets, summaries = dict(rows.datasets), list(data.summaries)
+    for site, own in datasets.items():
+        merged = _merge(own.fingerprint, f"{CONTENTS_KEY} of site {site}", root, log)
+        datasets[site] = replace(own, fingerprint=merged)
+        summaries[site] = summaries[site] | {"digests": merged.digests, "checksums": {}}
+    parts = [own.fingerprint for own in datasets.values()]
+    whole = replace(
+        data.fingerprint,
+        digests=merge_dicts(part.digests for part in parts),
+        checksums={},
+        merged=merge_dicts(part.merged for part in parts),
+    )
+    return replace(data, datasets=datasets, summaries=(*summaries,), fingerprint=whole)
+
+
+def _merge(fingerprint: Fingerprint, key: str, root: Path, log: LogFn) -> Fingerprint:
+    """Replaces all digests of contents by one, which is stored under `key`."""
+    contents = {k: x for k, x in fingerprint.digests.items() if CONTENTS_KEY in k}
+    if not contents:  # A coordinator plans with made-up data.
+        return fingerprint
+    blocks = [_digest_blocks(file, root, log) for file in fingerprint.files.values()]
+    digest = hashlib.sha256(json.dumps([contents, blocks]).encode()).hexdigest()
+    settings = {k: x for k, x in fingerprint.digests.items() if k not in contents}
+    digests = settings | {key: digest}
+    return replace(fingerprint, digests=digests, checksums={}, merged=contents)
+
+
+def _digest_blocks(file: BlockChecksums, root: Path, log: LogFn) -> str:
+    """Returns a digest of the checksums of all of a file's blocks."""
+    if not isinstance(file, BlockFile):  # A private table has been read into memory.
+        return hashlib.sha256(file.checksums.tobytes()).hexdigest()
+    version = str(file.path), *stat_file(file.path)
+
+    def read_all() -> str:
+        size = format_bytes(version[1])
+        log(f"reading {size} of data once, so that the run can recognize it again")
+        for block_index in range(len(file.checksums)):
+            file.read(block_index)
+        return hashlib.sha256(file.checksums.tobytes()).hexdigest()
+
+    return str(load_cached(root, ("checksums", version, file.block_bytes), read_all))
