@@ -189,7 +189,7 @@ def simulate_sites(kind, folder, is_changed, monkeypatch):
 
 
 def serve_sites(kind, folder, is_changed, monkeypatch):
-    data = write_data(kind, folder / "sample", 0, is_changed)
+    data = write_data(kind, folder, 0, is_changed=False)  # for the tokenizer
     study = Consortium(folder, write_scheme(kind, data, SITES), monkeypatch)
     for site in (0, 1):
         write_data(kind, folder / f"site{site}", site, is_changed)
