@@ -8,8 +8,8 @@ by averaging their detectors in 8-bit integers every 20 steps.
 Run `python examples/adroit.py FOLDER`, where FOLDER contains frames from a fixed camera
 at ten per second, as written by `ffmpeg -i film.avi FOLDER/%04d.png`. The video is
 split into four views, one per camera. The detectors are tested on its last quarter, and
-`runs/adroit/find.png` shows one detection. Requires Pillow:
-`pip install 'diamondc[data]'`.
+`runs/adroit/find.png` shows one detection. Requires Pillow, which is in the extra
+`data`.
 """
 
 import sys

@@ -5,7 +5,7 @@ model is never sent. The result can be loaded by `transformers`.
 
 Run `python examples/fine_tune.py FOLDER`. `FOLDER/model` must contain a Llama, Mistral,
 Qwen or GPT-2 model and its tokenizer, as saved by `transformers`, and `FOLDER/texts`
-must contain text files. Requires `pip install 'diamondc[data]'`.
+must contain text files. Requires the extra `data`.
 """
 
 import sys

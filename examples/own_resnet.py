@@ -5,7 +5,7 @@ balanced class weights. The run keeps the checkpoint with the best F1 score, log
 TensorBoard and exports the weights.
 
 Run `python examples/own_resnet.py PHOTOS NEW`, where PHOTOS has one subdirectory per
-class. Requires `pip install 'diamondc[data,tensorboard]'`.
+class. Requires the extras `data` and `tensorboard`.
 """
 
 import sys

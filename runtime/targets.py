@@ -27,6 +27,7 @@ from diamond.runtime.failures import (
     is_out_of_memory,
     wrap_value_errors,
 )
+from diamond.runtime.system.extras import format_extra_command
 
 GPUS_PER_HOST = 8
 MAX_SLICE = 256  # chips in a pod of v5e or v6e
@@ -88,7 +89,7 @@ def describe_devices(name: str, num_devices: int) -> list[jax.Device]:
     platform = ACCELERATORS[name].platform
     extra, modules = _COMPILERS[platform]
     pinned = "jax-cuda12-plugin" if platform == "gpu" else "jax"
-    install = f"`pip install 'diamondc[{extra}]' {pinned}=={jax.__version__}`"
+    install = f"`{format_extra_command(extra, f'{pinned}=={jax.__version__}')}`"
     if not any(map(importlib.util.find_spec, modules)):
         raise SetupError(
             f"compiling for `{name}` needs XLA's {platform.upper()} compiler: install "

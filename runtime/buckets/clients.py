@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
 
 # obstore repeats a request after 5xx, 408, 429 and a failed connection, with jitter.
 RETRIES = {
@@ -32,7 +33,7 @@ def connect(protocol: str, bucket: str, timeout_seconds: int) -> Any:
     except ImportError:
         raise SetupError(
             f"`{protocol}://` needs obstore and botocore: install them with "
-            "`pip install 'diamondc[buckets]'`"
+            f"`{format_extra_command('buckets')}`"
         ) from None
     except SetupError:
         raise

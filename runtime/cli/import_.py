@@ -21,7 +21,7 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
     """Convert a model of transformers or timm.
 
     FOLDER has a text or image classifier, or a causal language model. Only its JSON,
-    vocabulary and safetensors are read. Requires `pip install 'diamondc[import]'`.
+    vocabulary and safetensors are read. Requires the extra `import`.
     """
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.weights.importing import import_folder

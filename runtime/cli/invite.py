@@ -45,7 +45,7 @@ def invite(
     RUN is the run directory of `diamondc serve`. The site gives the invitation to
     `diamondc join`. It is good once, and whoever uses it first becomes that site, so
     send it privately. A new invitation replaces an unused one and, once it is used, the
-    site's former key. Requires `pip install 'diamondc[sites]'`.
+    site's former key. Requires the extra `sites`.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.runtime.federation.network.extra import require_extra

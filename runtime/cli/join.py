@@ -74,7 +74,7 @@ def join(
 
     A broken connection is dialed again, and the same command resumes after a restart.
     At the end, the run directory has the model for `predict` and `export`. Requires
-    `pip install 'diamondc[sites]'`.
+    the extra `sites`.
     """
     from diamond.runtime.federation.network.addresses import (
         describe_route,

@@ -26,6 +26,7 @@ from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.islands.transports.processes import ProcessTransport
 from diamond.runtime.monitoring.tensorboard import tensorboard
 from diamond.runtime.storage import lock
+from diamond.runtime.system.extras import format_extra_command
 
 
 def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
@@ -88,7 +89,7 @@ def _make_transport(
         )
     if importlib.util.find_spec("ray") is None:
         raise SetupError(
-            "--ray needs Ray: install it with `pip install 'diamondc[ray]'`"
+            f"--ray needs Ray: install it with `{format_extra_command('ray')}`"
         )
     from diamond.runtime.islands.transports.ray_actors import RayTransport
 

@@ -8,6 +8,7 @@ from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.plugin import import_plugins
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
 
 
 @click.command(
@@ -24,8 +25,8 @@ def lsp(plugin_files: tuple[str, ...]) -> None:
     """Serve an editor as a language server.
 
     An editor starts this command, and talks to it on stdin and stdout. It gets
-    diagnostics and their fixes, completion, hover and formatting. Requires
-    `pip install 'diamondc[lsp]'`.
+    diagnostics and their fixes, completion, hover and formatting. Requires the extra
+    `lsp`.
     """
     try:
         with freeze_imports():
@@ -33,7 +34,7 @@ def lsp(plugin_files: tuple[str, ...]) -> None:
     except ImportError as error:
         raise SetupError(
             "the language server requires pygls 1.3: install it with "
-            "`pip install 'diamondc[lsp]'`"
+            f"`{format_extra_command('lsp')}`"
         ) from error
     with os.fdopen(os.dup(1), "wb") as output:
         # The editor would take what a plugin or its libraries print for a message.

@@ -15,7 +15,7 @@ from diamond.runtime.cli.new_templates import TEMPLATES, Files, render_project
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.storage.files import to_local_path
-from diamond.runtime.system.libraries import make_install_command
+from diamond.runtime.system.extras import format_extra_command
 
 EPILOG = "\n".join(
     [
@@ -109,7 +109,7 @@ def _list_next_commands(directory: Path, scheme_name: str, template: str) -> lis
     row = TEMPLATES[template]
     commands = []
     if row.optional_module and importlib.util.find_spec(row.optional_module) is None:
-        install = shlex.join(make_install_command(f"diamondc[{row.extra}]"))
+        install = format_extra_command(row.extra)
         commands.append(f"{install}  # this template needs {row.optional_module}")
     if directory != Path():
         # `cd` would take a leading dash for an option.

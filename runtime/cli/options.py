@@ -157,7 +157,7 @@ tensorboard = click.option(
     "--tensorboard",
     is_flag=True,
     help="Also write TensorBoard logs to the run directory, for "
-    "`tensorboard --logdir runs`. Requires `pip install 'diamondc[tensorboard]'`.",
+    "`tensorboard --logdir runs`. Requires the extra `tensorboard`.",
 )
 
 profile = click.option(

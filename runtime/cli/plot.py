@@ -12,6 +12,7 @@ import click
 
 from diamond.runtime.cli import options
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
 
 
 def prepare_chart(path: Path, command: str) -> Path:
@@ -22,7 +23,7 @@ def prepare_chart(path: Path, command: str) -> Path:
     except ImportError as error:
         raise SetupError(
             "plotting requires matplotlib: install it with "
-            "`pip install 'diamondc[plot]'`"
+            f"`{format_extra_command('plot')}`"
         ) from error
     return check_chart_path(path, command)
 
@@ -60,7 +61,7 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> Non
 
     Each RUN is a run directory; by default, all in runs/. The metric is plotted against
     steps, wall-clock time and bytes sent per device. A star marks the best checkpoint
-    if train.keep tracks one. Requires matplotlib: `pip install 'diamondc[plot]'`.
+    if train.keep tracks one. Requires the extra `plot`.
     """
     to = prepare_chart(to, "plot")
     from diamond.dsl.diagnostics.wording import format_count

@@ -11,6 +11,7 @@ from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.storage.run_layout import JOURNAL_FILE
+from diamond.runtime.system.extras import format_extra_command
 
 
 @click.command(
@@ -42,7 +43,7 @@ def report(run: Path, to: Path, table: str | None) -> None:
 
     RUN is the directory of a run or of a sweep, finished or not, or the journal of
     `compare --to`. The data is not needed. The page is one file without scripts, and
-    requires `pip install 'diamondc[statistics]'`.
+    requires the extra `statistics`.
     """
     if to.suffix.lower() == ".csv":
         from diamond.runtime.inference.sums import read_findings
@@ -68,7 +69,7 @@ def _write_page(source: Path, to: Path) -> Sequence[str]:
     if not (find_spec("jinja2") and find_spec("matplotlib")):
         raise SetupError(
             "a page requires jinja2 and matplotlib: install them with "
-            "`pip install 'diamondc[statistics]'`"
+            f"`{format_extra_command('statistics')}`"
         )
     from diamond.runtime.reports.page import write_page
     from diamond.runtime.reports.run import report_run

@@ -70,8 +70,7 @@ def serve(
     sees each site's updates, and has the model at the end.
 
     Ctrl-C has the sites save, and stops. After that or a crash, the same command
-    resumes, and the sites return by themselves. Requires `pip install
-    'diamondc[sites]'`.
+    resumes, and the sites return by themselves. Requires the extra `sites`.
     """
     from diamond.runtime.federation.network.extra import require_extra
 

@@ -17,6 +17,7 @@ from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.process import hosts, join_hosts, process_options
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes.layout import check_process_count
+from diamond.runtime.system.extras import format_extra_command
 
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.search import Search
@@ -177,7 +178,9 @@ def _draw(search: "Search") -> Path | None:
     try:
         from diamond.runtime.sweeps.chart import plot_search
     except ImportError:
-        print_note("for a picture, install matplotlib: `pip install 'diamondc[sweep]'`")
+        print_note(
+            f"for a picture, install matplotlib: `{format_extra_command('sweep')}`"
+        )
         return None
     plot_search(search, search.directory / PICTURE)
     return search.directory / PICTURE

@@ -24,6 +24,7 @@ from diamond.runtime.data.digits import open_digits
 from diamond.runtime.data.imported import find_folder
 from diamond.runtime.data.text import open_text
 from diamond.runtime.failures import DataError
+from diamond.runtime.system.extras import format_extra_command
 
 # Sequence length of text batches if the model is not the built-in transformer.
 DEFAULT_CONTEXT = 128
@@ -42,7 +43,7 @@ def explain_missing_library(source: str, library: str) -> Iterator[None]:
     except ImportError as error:
         raise DataError(
             f"data `{source}` needs {library}: install it with "
-            "`pip install 'diamondc[data]'`"
+            f"`{format_extra_command('data')}`"
         ) from error
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.files import to_local_path
+from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.training.metrics import MetricsCallback
 
 
@@ -47,7 +48,7 @@ def tensorboard(folder: str | Path) -> MetricsCallback:
     except ImportError as error:
         raise SetupError(
             "TensorBoard is missing: install it with "
-            "`pip install 'diamondc[tensorboard]'`"
+            f"`{format_extra_command('tensorboard')}`"
         ) from error
     writer: EventFileWriter | None = None
     last_step = 0

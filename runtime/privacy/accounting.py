@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from scipy.optimize import brentq
 
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
 
 _STRIDE, _TOLERANCE = 0.4, 2e-3  # of the search, in the logarithm of sigma
 
@@ -31,7 +32,7 @@ def import_accounting() -> Any:
     except ImportError as error:
         raise SetupError(
             "`privacy` needs dp-accounting: install it with "
-            "`pip install 'diamondc[privacy]'`"
+            f"`{format_extra_command('privacy')}`"
         ) from error
     return dp_accounting
 

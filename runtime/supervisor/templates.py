@@ -29,7 +29,8 @@ _K8S_VOLUME = (
             claimName: {name}""",
 )
 _K8S_BUCKET = (
-    """# Replace IMAGE with one that has diamondc[buckets], and the scheme in /runs.
+    """# Replace IMAGE with one that has diamondc and its extra `buckets`, and put
+# the scheme in /runs.
 # The pods reach the bucket through their service account, or with the variables in the
 # secret `{name}`, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and,
 # for another store than Amazon's, AWS_ENDPOINT_URL. Checkpoints and data pass through

@@ -39,6 +39,7 @@ from diamond.runtime.storage.run_layout import JOURNAL_FILE, TRIAL_PREFIX, RunDi
 from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.sweeps.trial import Trial
+from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.training.session import open_session
 
@@ -279,6 +280,6 @@ def _make_proposer(
     except ImportError as error:
         raise SetupError(
             "a sweep over `vary` needs optuna: install it with "
-            "`pip install 'diamondc[sweep]'`"
+            f"`{format_extra_command('sweep')}`"
         ) from error
     return Proposer(domains, sign, scheme.train.seed)

@@ -1,1 +1,1 @@
-"""This process: its threads, its signals and the libraries that it has loaded."""
+"""This process: its threads, its signals and the libraries that it has or lacks."""

@@ -21,6 +21,7 @@ from diamond.runtime.graphs.graph import describe_array
 from diamond.runtime.graphs.graph_file import format_model
 from diamond.runtime.graphs.interpreter import run_graph
 from diamond.runtime.storage.files import rename
+from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.weights import safetensors
 from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
 from diamond.runtime.weights.imported import open_imported
@@ -47,7 +48,7 @@ def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> st
                 rename(target, Path(scratch, "old"))
             rename(new, target)
     except ModuleNotFoundError as error:
-        advice = "install it with `pip install 'diamondc[import]'`"
+        advice = f"install it with `{format_extra_command('import')}`"
         raise SetupError(f"`import` needs {error.name}: {advice}") from error
     except Exception as error:  # The libraries raise anything on a foreign folder.
         reason = re.sub(r"/\S+\.partial/source", folder.name, format_reason(error))

@@ -9,6 +9,7 @@ import pytest
 from PIL import Image
 
 import diamond
+from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.weights import importing
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 from tests.helpers.model_folders import make_tokenizer
@@ -123,7 +124,7 @@ def test_what_needs_no_library_is_refused_first(refuse, monkeypatch):
     assert "config.json is corrupt" in refuse()
     Path("theirs/config.json").write_text("{}")
     assert "no import wrote" in refuse(to="theirs")
-    assert "pip install 'diamondc[import]'" in refuse()
+    assert format_extra_command("import") in refuse()
     Path("theirs/adapter_config.json").write_text("{}")
     assert "has an adapter" in refuse()
 

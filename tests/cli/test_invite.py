@@ -9,6 +9,7 @@ import pytest
 from diamond.runtime.cli import invite
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.invitation import read_invitation
+from diamond.runtime.system.extras import format_extra_command
 
 
 def serve(run_dir, address="a.example:7000"):
@@ -58,7 +59,7 @@ def test_mistakes_are_named(call, tmp_path, monkeypatch, command):
     serve(tmp_path)
     assert "this run has the sites 0 to 1" in fail(tmp_path, "--site", 2)
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert "pip install 'diamondc[sites]'" in fail(tmp_path, "--site", 0)
+    assert format_extra_command("sites") in fail(tmp_path, "--site", 0)
 
 
 def test_a_site_keeps_its_name_and_an_invitation_has_an_end(

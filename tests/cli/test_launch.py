@@ -11,6 +11,7 @@ from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.cli.launch import SCHEDULERS
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
 
 TEXT = """\
 model mlp { width = 8; layers = 1 }
@@ -63,7 +64,7 @@ def test_hosts_that_make_no_sense(called, options, told):
         ("--engine actors --resources GPU=1", "--resources needs --ray"),
         ("--resources CPU=1,GPU", "'GPU' is not of the form NAME=AMOUNT"),
         ("--resources GPU=1.5", "must be an integer"),
-        ("--engine actors --ray auto", "pip install 'diamondc[ray]'"),
+        ("--engine actors --ray auto", format_extra_command("ray")),
     ],
 )
 def test_engines_have_options_of_their_own(called, monkeypatch, options, told):

@@ -14,6 +14,7 @@ import pytest
 
 from diamond.runtime.cli.command import LazyGroup
 from diamond.runtime.cli.new_templates import TEMPLATES
+from diamond.runtime.system.extras import format_extra_command
 from tests.helpers.model_folders import write_chat_model
 
 ROOT = Path(__file__).parent.parent.parent
@@ -198,7 +199,7 @@ def test_a_missing_extra_is_the_first_of_the_next_commands(call, monkeypatch):
         lambda name, *args: None if name == "pyarrow" else find_spec(name, *args),
     )
     install, cd, *_ = next_commands(call("new", "p", "--template", "table")[1])
-    assert {sys.executable, "pip", "install", "diamondc[data]"} <= set(install)
+    assert install == shlex.split(format_extra_command("data"))
     assert cd == ["cd", "p"]
 
 

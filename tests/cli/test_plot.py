@@ -7,6 +7,7 @@ import pytest
 
 import diamond
 from diamond.runtime.monitoring.curves import Point, read_curve
+from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.training.run_directory import open_run
 
 
@@ -125,4 +126,4 @@ def test_it_names_the_extra_that_is_missing(call, folder, monkeypatch):
     monkeypatch.delitem(sys.modules, "diamond.runtime.monitoring.plot", raising=False)
     code, _, err = call("plot", folder, "--to", "runs.png")
     assert code == 2
-    assert "install it with `pip install 'diamondc[plot]'`" in err
+    assert format_extra_command("plot") in err

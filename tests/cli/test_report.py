@@ -15,6 +15,7 @@ import pytest
 from PIL import Image
 
 import diamond
+from diamond.runtime.system.extras import format_extra_command
 from tests.helpers.islands import fp64  # noqa: F401
 from tests.helpers.studies import TABLE, Consortium, write_scheme
 
@@ -218,4 +219,4 @@ def test_refusals(feature, command, message, call):
 
 def test_a_missing_library_is_named(call, monkeypatch):
     monkeypatch.setitem(sys.modules, "jinja2", None)
-    assert "diamondc[statistics]" in call("report", "run", "--to=a.html")[2]
+    assert format_extra_command("statistics") in call("report", "run", "--to=a.html")[2]

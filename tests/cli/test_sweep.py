@@ -15,6 +15,7 @@ import pytest
 from diamond.dsl.vocabulary import Choice
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.sweeps import search, slices
+from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.training.saved_weights import read_weights
 
 TEXT = """\
@@ -259,7 +260,7 @@ def test_optuna_is_asked_for_by_its_extra(call, monkeypatch):
     monkeypatch.setitem(sys.modules, "diamond.runtime.sweeps.proposals", None)
     Path("a.diamond").write_text(f"{TEXT}vary {{ {LR} = [1] }}\n")
     code, _, err = call("sweep", "a.diamond")
-    assert (code, "diamondc[sweep]" in err) == (2, True)
+    assert (code, format_extra_command("sweep") in err) == (2, True)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """A scheme names a device that this machine does not have."""
 
 import importlib.util
+import re
 from types import SimpleNamespace
 
 import jax
@@ -11,6 +12,7 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.runtime import targets
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
 from tests.compiler.programs import program_of, scheme_over
 
 
@@ -30,7 +32,9 @@ def test_the_device_is_stored_and_set_even_beside_an_axis_of_that_name(tmp_path)
 
 def test_a_missing_compiler_is_named(monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(SetupError, match=r"diamondc\[tpu\].*--devices 8"):
+    with pytest.raises(
+        SetupError, match=f"{re.escape(format_extra_command('tpu'))} jax==.*--devices 8"
+    ):
         targets.describe_devices("v6e", 8)
 
 

@@ -35,6 +35,7 @@ from diamond.runtime.data.table.formats import InMemoryReader
 from diamond.runtime.data.table.text import Part, check_totals
 from diamond.runtime.data.table.values import parse_number
 from diamond.runtime.failures import DataError
+from diamond.runtime.system.extras import format_extra_command
 
 READSTAT_FUNCTIONS = {
     ".dta": "read_dta",
@@ -115,7 +116,7 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
 def _call_library(library: str, path: Path, **options: object) -> Any:
     if not find_spec(library):
         raise DataError(
-            f"{path} needs {library}: run `pip install 'diamondc[statistics]'`"
+            f"{path} needs {library}: run `{format_extra_command('statistics')}`"
         )
     request = json.dumps({"path": str(path.absolute()), **options}).encode()
     command = [sys.executable, "-P", foreign_process.__file__]

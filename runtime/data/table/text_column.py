@@ -22,6 +22,7 @@ from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.source import RowBlock, count_rows
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.system.extras import format_extra_command
 
 TEXTS_PER_CALL = 256  # The tokenizer needs many times the memory of its texts.
 HEAD_CHARACTERS = 32  # of a long text are tokenized, for each token of the model
@@ -105,7 +106,7 @@ def open_text_column(config: Table, folder: ModelFolder | None) -> TextColumn | 
         return None
     folder.check_source("table")
     files = folder.read_files(["tokenizer.json", "tokenizer_config.json"])
-    advice = "install it with `pip install 'diamondc[data]'`"
+    advice = f"install it with `{format_extra_command('data')}`"
     with as_data_error("`text` needs tokenizers", (ImportError,), hint=advice):
         from tokenizers import Tokenizer, models
     with as_data_error(f"{folder.path} has no valid tokenizer", (Exception,)):

@@ -3,6 +3,7 @@
 from importlib.util import find_spec
 
 from diamond.runtime.failures import SetupError
+from diamond.runtime.system.extras import format_extra_command
 
 _PACKAGES = {"grpc": "grpcio", "cryptography": "cryptography"}  # by their modules
 
@@ -13,5 +14,5 @@ def require_extra() -> None:
     if missing:
         raise SetupError(
             f"training across sites needs {' and '.join(missing)}: run "
-            "`pip install 'diamondc[sites]'`"
+            f"`{format_extra_command('sites')}`"
         )

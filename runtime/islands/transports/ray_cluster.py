@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 import ray
 
 from diamond.runtime.failures import SetupError, format_reason
+from diamond.runtime.system.extras import format_extra_command
 
 AUTH_MODE_ENV = "RAY_AUTH_MODE"
 MIN_VERSION = (2, 61)
@@ -42,7 +43,7 @@ def connect_to_ray(address: str, note: Callable[[str], None]) -> Iterator[None]:
     if (int(major), int(minor)) < MIN_VERSION:
         raise SetupError(
             f"Ray {ray.__version__} may accept unauthenticated connections; upgrade it "
-            "on every node with `pip install 'diamondc[ray]'`"
+            f"on every node with `{format_extra_command('ray')}`"
         )
     # A cluster without authentication rejects clients that present a token, so checking
     # the client's mode also covers the cluster.

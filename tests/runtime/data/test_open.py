@@ -1,5 +1,6 @@
 """One door to all sources."""
 
+import re
 import sys
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from diamond.dsl.vocabulary import Images, Table
 from diamond.dsl.vocabulary.data import Arrays, Digits, Text
 from diamond.dsl.vocabulary.models import Mlp, Transformer
 from diamond.runtime.data import DataError, open_data
+from diamond.runtime.system.extras import format_extra_command
 
 
 def test_each_term_opens_its_source(tmp_path: Path) -> None:
@@ -34,7 +36,9 @@ def test_a_missing_library_is_named(
 ) -> None:
     for module in ("table.open", "images"):
         monkeypatch.setitem(sys.modules, f"diamond.runtime.data.{module}", None)
-    with pytest.raises(DataError, match=rf"needs {library}: .*diamondc\[data\]"):
+    with pytest.raises(
+        DataError, match=f"needs {library}: .*{re.escape(format_extra_command('data'))}"
+    ):
         open_data(term, tmp_path)
 
 

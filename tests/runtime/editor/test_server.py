@@ -9,6 +9,7 @@ import pytest
 from benchmarks.keystroke import SERVER, Client
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.system.extras import format_extra_command
 
 # The command, with a bug that the text `BUG` sets off. It logs the files that it opens
 # in its folder, the addresses that it reaches, and at the end its modules.
@@ -174,4 +175,4 @@ def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch, capsy
     monkeypatch.delitem(sys.modules, "diamond.runtime.editor.server", raising=False)
     monkeypatch.setitem(sys.modules, "lsprotocol", None)
     assert run_guarded(diamondc, ["lsp"]) == 2
-    assert "diamondc[lsp]" in capsys.readouterr().err
+    assert format_extra_command("lsp") in capsys.readouterr().err

@@ -1,6 +1,7 @@
 """What loggers of the caller's own receive, and what TensorBoard is shown."""
 
 import json
+import re
 import sys
 
 import pytest
@@ -8,6 +9,7 @@ from tensorboard.backend.event_processing import event_accumulator
 
 import diamond
 from diamond.runtime.failures import Failure
+from diamond.runtime.system.extras import format_extra_command
 
 SCHEME = diamond.Scheme(
     "tiny", diamond.Mlp(width=8), diamond.Digits(batch=32), diamond.Train(steps=12)
@@ -51,5 +53,5 @@ def test_tensorboard_shows_a_step_once_after_a_rollback_to_just_before_it(tmp_pa
 
 def test_tensorboard_names_the_extra_that_is_missing(monkeypatch):
     monkeypatch.setitem(sys.modules, "tensorboard.compat.proto.event_pb2", None)
-    with pytest.raises(Failure, match=r"pip install 'diamondc\[tensorboard\]'"):
+    with pytest.raises(Failure, match=re.escape(format_extra_command("tensorboard"))):
         diamond.tensorboard("runs/tiny")

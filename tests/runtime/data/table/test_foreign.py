@@ -13,6 +13,7 @@ from diamond.runtime.data.table import foreign, foreign_process
 from diamond.runtime.data.table.columns import read_strings
 from diamond.runtime.data.table.dialect import Hints
 from diamond.runtime.data.table.reading import Reading, open_new_rows, open_table
+from diamond.runtime.system.extras import format_extra_command
 
 WRITERS = {
     ".dta": "write_dta",
@@ -215,7 +216,10 @@ def test_a_library_that_dies_or_is_missing_is_an_error(tmp_path, monkeypatch):
     with pytest.raises(DataError, match="as sas7bdat: it is damaged"):
         read(tmp_path)
     monkeypatch.setattr(foreign, "find_spec", lambda name: None)
-    with pytest.raises(DataError, match=r"needs pyreadstat: .*diamondc\[statistics\]"):
+    with pytest.raises(
+        DataError,
+        match=f"needs pyreadstat: .*{re.escape(format_extra_command('statistics'))}",
+    ):
         read(tmp_path)
 
 

@@ -1,0 +1,69 @@
+"""Words the command that installs one of Diamond's extras.
+
+Diamond is not on PyPI, so a command that asks for `diamondc` by name may find nothing,
+or a stranger's package. The command names the clone that Diamond was installed from
+instead. Without that clone, it names the packages that the extra consists of.
+"""
+
+import json
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import unquote, urlsplit
+
+from diamond.runtime.system.libraries import make_install_command
+
+if TYPE_CHECKING:
+    from importlib.metadata import Distribution
+
+
+def format_extra_command(extra: str, *others: str) -> str:
+    """Returns a shell command that installs an extra, whatever the current folder is.
+
+    Args:
+        extra: The extra's name in pyproject.toml, such as "data".
+        *others: Further requirements, which the same command installs.
+    """
+    # The import is slow, and `diamondc --help` imports this module.
+    from importlib import metadata
+
+    try:
+        installed = metadata.distribution("diamondc")
+    except metadata.PackageNotFoundError:
+        # Diamond was never installed, so this file is being run from its clone.
+        arguments = [f"{Path(__file__).resolve().parents[2]}[{extra}]"]
+    else:
+        arguments = _name_clone(installed, extra) or _list_packages(installed, extra)
+    return shlex.join(make_install_command(*arguments, *others))
+
+
+def _name_clone(installed: "Distribution", extra: str) -> list[str]:
+    """Returns pip's arguments for the clone with `extra`, or none without a clone."""
+    import tomllib
+
+    try:
+        # An installer records in this file where a package came from (PEP 610).
+        origin = json.loads(installed.read_text("direct_url.json") or "")
+        is_editable = origin["dir_info"].get("editable")
+        clone = Path(unquote(urlsplit(origin["url"]).path))
+        project = tomllib.loads((clone / "pyproject.toml").read_text("utf-8"))
+        version = project["project"]["version"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return []
+    # A clone that has moved on to another release would replace Diamond itself.
+    if version != installed.version:
+        return []
+    # Without `-e`, pip would turn an editable installation into a copy.
+    return [*(["-e"] if is_editable else []), f"{clone}[{extra}]"]
+
+
+def _list_packages(installed: "Distribution", extra: str) -> list[str]:
+    """Returns the requirements that `extra` adds to those of every installation."""
+    from packaging.markers import Marker
+
+    lines = (line.partition(";") for line in installed.requires or ())
+    return [
+        requirement.strip()
+        for requirement, _, marker in lines
+        if "extra" in marker and Marker(marker).evaluate({"extra": extra})
+    ]
