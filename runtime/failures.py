@@ -118,6 +118,8 @@ def format_reason(error: Exception) -> str:
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     text = str(error).strip() or type(error).__name__
+    if isinstance(error, RecursionError) and "JSON" in text:
+        return "it is nested too deeply"
     # TensorStore, Orbax's storage backend, buries the errno in a long message.
     code = re.search(r"os_error_code='(\d+)'", text)
     return os.strerror(int(code[1])).lower() if code else text.splitlines()[0]

@@ -109,7 +109,9 @@ def read_config(directory: Path) -> dict[str, Any]:
             raise ValueError("expected a JSON object")
     except OSError as error:
         raise ValueError(f"cannot read {path}: {error.strerror}") from error
-    except (ValueError, RecursionError) as error:
+    except RecursionError as error:
+        raise ValueError(f"{path} is corrupt: it is nested too deeply") from error
+    except ValueError as error:
         raise ValueError(f"{path} is corrupt: {error}") from error
     return config
 

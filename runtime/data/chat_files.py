@@ -45,7 +45,9 @@ def read_chats(path: Path) -> Iterator[Chat]:
             except UnicodeError:
                 cause = "it is not UTF-8, or has half of a surrogate pair"
                 raise DataError(f"{place}: {cause}") from None
-            except (ValueError, TypeError, RecursionError) as error:
+            except RecursionError:
+                raise DataError(f"{place}: it is nested too deeply") from None
+            except (ValueError, TypeError) as error:
                 raise DataError(f"{place}: {error}") from None
 
 
