@@ -1,14 +1,19 @@
 """The end of a run at a site: it may send the model, or fetch it. See `handover`."""
 
+import contextlib
+import hashlib
 import json
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.vocabulary import Policy
-from diamond.runtime.failures import InvalidSchemeError, RunError
+from diamond.dsl.vocabulary import Policy, Scheme, Text
+from diamond.dsl.vocabulary.imported import get_folder
+from diamond.runtime.data.paths import find_file
+from diamond.runtime.failures import DataError, InvalidSchemeError, RunError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.guard import list_layouts, require
 from diamond.runtime.federation.model_store import ModelStore
@@ -18,6 +23,7 @@ from diamond.runtime.federation.study import Study, count_bytes
 from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.tasks.model_inputs import CALL
+from diamond.runtime.weights.start import TOKENIZER
 
 _DECLINE = Message({"kind": protocol.DECLINE})
 
@@ -77,9 +83,34 @@ def _select_inputs(study: Study) -> dict[str, Any]:
     """Returns what `predict` needs beside the model, and all sites have in common."""
     session = study.session
     names = {*session.data.fingerprint.preprocessing, CALL} - {"reading"}
-    if "tokenizer.json" in session.model_files:  # It is the coordinator's own.
+    if isinstance(data := session.scheme.data, Text) and data.tokenizer:
+        digest = digest_tokenizer(session.inputs.get("tokenizer"))
+        is_known = digest == study.known_tokenizer
+    else:  # That of an imported model is the coordinator's own.
+        is_known = TOKENIZER in session.model_files
+    if is_known:
         names.discard("tokenizer")
     return {name: value for name, value in session.inputs.items() if name in names}
+
+
+def read_tokenizer(scheme: Scheme, root: Path) -> str | None:
+    """Returns the coordinator's copy of the tokenizer that a scheme names, if any.
+
+    Sites whose tokenizer has the same digest leave theirs out of the last message.
+    """
+    if not isinstance(scheme.data, Text) or scheme.data.tokenizer is None:
+        return None
+    base = get_folder(scheme.model) or scheme.train.pretrained
+    for name in (scheme.data.tokenizer, *([f"{base}/{TOKENIZER}"] if base else [])):
+        # A coordinator needs no copy, since a site can send the tokenizer.
+        with contextlib.suppress(DataError, OSError, UnicodeError):
+            return find_file(root, name, allow_symlink=True).read_bytes().decode()
+    return None
+
+
+def digest_tokenizer(text: str | None) -> str | None:
+    """Returns the SHA-256 of a `tokenizer.json`, or None if there is none."""
+    return None if text is None else hashlib.sha256(text.encode()).hexdigest()
 
 
 def obtain_model(

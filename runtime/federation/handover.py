@@ -147,6 +147,8 @@ class Handover:
         models, texts = zip(*self._uploads.values(), strict=True)
         self._uploads.clear()
         inputs = check_type(dict, parse_json(statistics.mode(texts)))
+        if self._reception.tokenizer:  # A site sends only one that differs from it.
+            inputs.setdefault("tokenizer", self._reception.tokenizer)
         self._models.write_model(self._step, take_medians(models), self._step)
         self._run.write_inputs({**inputs, **self._study.session.inputs})
         self._record.has_model = True

@@ -162,6 +162,7 @@ class _Site:
         self._backoff = 1.0
         self._text = ""  # of the scheme
         self._listing: Listing = {}
+        self._tokenizer: str | None = None  # the digest of the coordinator's
         self._may_fetch = False
         self._study: Study | None = None
         self._max_bytes = 0  # in the arrays of a message from the coordinator
@@ -266,6 +267,13 @@ class _Site:
         # Consent covers the files, whether or not the coordinator has marked its text.
         text = model_transfer.mark_scheme(text, self._listing)
         self._may_fetch &= text == self._text
+        self._tokenizer = offer.header.get("tokenizer")
+        # The site has not agreed to send a tokenizer that the coordinator has lost.
+        if self._study and self._study.known_tokenizer not in (None, self._tokenizer):
+            raise SetupError(
+                "the coordinator no longer has the same tokenizer; join again to see "
+                "what this site then sends"
+            )
         if self._study is not None and text != self._text:
             raise SetupError(
                 "the coordinator now serves another scheme; join again to see it"
@@ -337,8 +345,9 @@ class _Site:
         self.meter.policies = policies
         check_budgets(scheme, self._run.path, policies, note)
         self._obtain_files(link, scheme)
+        has_own = bool(options.policies)
         setup = SiteSetup(
-            scheme, site, options.root, policies, bool(options.policies), note
+            scheme, site, options.root, policies, has_own, note, self._tokenizer
         )
         mark_masked(self._run.path, is_masked(scheme))
         if is_masked(scheme):

@@ -1,7 +1,7 @@
 """The messages between a site and its coordinator, around those of the rounds.
 
     site sends      coordinator replies
-    HELLO           SCHEME: its text, and the digests of its plugins and model files
+    HELLO           SCHEME: its text, and digests of plugins, model files and tokenizer
     FETCH           FILE, with a piece of an imported model that the site lacks
     SCAN            GATHERED, with every site's statistics or classes (for own files)
     ROSTER          GATHERED, with every site's keys (this and the next three for masks)

@@ -38,6 +38,7 @@ from diamond.runtime.federation.expectations import (
     accept_any,
     check_finite,
 )
+from diamond.runtime.federation.farewell import digest_tokenizer
 from diamond.runtime.federation.masks import totals
 from diamond.runtime.federation.model_transfer import expect_fetch, read_piece
 from diamond.runtime.federation.network.errors import clean_text
@@ -92,6 +93,7 @@ class Reception:
     Attributes:
         hub: The listening port. The caller sets it, as the hub needs `check`.
         listing: The files in `model_folder` that sites may fetch. The caller sets both.
+        tokenizer: The coordinator's own `tokenizer.json`, if the caller sets one.
         guests: The open connections, by number.
         record: Also for those that serve the sites later, like `note`.
         label: Returns sites' numbers with their names, which no other site is told.
@@ -100,6 +102,7 @@ class Reception:
     hub: Hub
     model_folder: Path
     listing: Listing
+    tokenizer: str | None = None
 
     def __init__(
         self,
@@ -216,6 +219,8 @@ class Reception:
                 header["restarts"] = self.record.num_restarts
                 if is_masked(self._scheme):
                     guest.owed.allow(totals.EXPECT_KEYS)
+                if self.tokenizer:
+                    header["tokenizer"] = digest_tokenizer(self.tokenizer)
                 if self.listing:
                     header["model"] = self.listing
                     guest.owed.allow(expect_fetch(self.listing))

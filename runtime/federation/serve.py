@@ -25,6 +25,7 @@ from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import model_transfer, protocol
 from diamond.runtime.federation.changes import RestartError
+from diamond.runtime.federation.farewell import read_tokenizer
 from diamond.runtime.federation.growth import add_sites, resize_meta
 from diamond.runtime.federation.handover import Handover
 from diamond.runtime.federation.masks.transport import MaskedTransport
@@ -130,6 +131,7 @@ def _serve(
             scheme, record, run.path, options.plugins, num_to_start, progress.note
         )
         reception.model_folder, reception.listing = options.root / folder, listing
+        reception.tokenizer = read_tokenizer(scheme, options.root)
         roster = Roster(reception, authority, run.path, min_sites)
         stack.enter_context(roster.publishing())
         reception.hub = stack.enter_context(

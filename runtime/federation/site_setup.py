@@ -38,6 +38,7 @@ class SiteSetup:
         policies: Its policies, by the path of their ledger.
         has_own_policy: Whether one of them is not the scheme's.
         note: Receives messages for the user.
+        known_tokenizer: The digest of the coordinator's tokenizer, if it has one.
     """
 
     scheme: Scheme
@@ -46,6 +47,7 @@ class SiteSetup:
     policies: Mapping[Path, Policy]
     has_own_policy: bool
     note: LogFn
+    known_tokenizer: str | None = None
 
     @property
     def _num_sites(self) -> int:
@@ -146,7 +148,9 @@ class SiteSetup:
         return self._plan(data, no_log)
 
     def _plan(self, data: Dataset, note: LogFn) -> Study:
-        return plan_study(self.scheme, self.root, data, note, is_traced=False)
+        study = plan_study(self.scheme, self.root, data, note, is_traced=False)
+        study.known_tokenizer = self.known_tokenizer
+        return study
 
     def _gather(
         self, link: Link, kind: str, value: Any, mark: str = ""

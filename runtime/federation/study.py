@@ -110,7 +110,10 @@ class Study:
         num_sites: Size of the outermost mesh axis.
         num_steps: Length of the run.
         step_examples: Number of examples that a site trains on in a step.
+        known_tokenizer: At a site, the digest of the coordinator's tokenizer, if any.
     """
+
+    known_tokenizer: str | None = None
 
     def __init__(self, session: Session, devices: list[jax.Device]) -> None:
         self.session = session

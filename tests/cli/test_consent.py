@@ -6,24 +6,28 @@ import json
 import re
 import signal
 import sys
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.cli import join as join_command
 from diamond.runtime.failures import InvalidSchemeError, RunError, SetupError
 from diamond.runtime.federation import join
 from diamond.runtime.federation.audit import AuditLog, summarize_audit
 from diamond.runtime.federation.consent import describe_news, list_names
+from diamond.runtime.federation.farewell import read_tokenizer
 from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.protocol import DeclinedError
 from diamond.runtime.federation.record import SiteFile, read_site_file
 from diamond.runtime.inference.sample import sample_text
+from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.islands import messages
 from diamond.runtime.islands.messages import Message, encode_message
 from diamond.runtime.monitoring.status import read_status
@@ -131,8 +135,8 @@ def test_growth_asks_again(tmp_path, monkeypatch, call, classes):
     assert call("audit", study.site_dir(0))[1].count("Ann agreed (by test)") == 2
 
 
-@pytest.mark.slow
-def test_a_tokenizer_is_listed_counted_and_delivered(tmp_path, monkeypatch):
+def make_text_study(tmp_path, monkeypatch):
+    """Returns a study of a small model, whose sites have a tokenizer of 2 MiB."""
     model = "transformer { context = 4; width = 8; layers = 1; heads = 1 }"
     data = 'text { files = "a.txt"; tokenizer = "t.json"; batch = 4 }'
     text = write_scheme("", model=model, data=data, steps=2)
@@ -143,6 +147,32 @@ def test_a_tokenizer_is_listed_counted_and_delivered(tmp_path, monkeypatch):
     for site in range(2):
         tokenizer.save(str(tmp_path / f"site{site}/t.json"))
         (tmp_path / f"site{site}/a.txt").write_text("a b " * 400)
+    return study
+
+
+@pytest.mark.slow
+def test_a_tokenizer_that_the_coordinator_has_is_not_sent(tmp_path, monkeypatch):
+    study = make_text_study(tmp_path, monkeypatch)
+    tokenizer = (tmp_path / "site0/t.json").read_text()
+    (tmp_path / "t.json").write_text(tokenizer)
+    policy = Policy(bytes=10**6)
+    sites = study.start(lambda: [x.result(PATIENCE) for x in study.start_sites(policy)])
+    study.serve()
+    sites.result(PATIENCE)
+    assert ["whole tokenizer" in text for text in study.shown] == [False, False]
+    logs = [summarize_audit(study.site_dir(x)) for x in range(2)]
+    [sent] = [log["sent"]["model"] for log in logs if "model" in log["sent"]]
+    assert sent["bytes"] < 10**5
+    assert read_run(study.run_dir).read_preprocessing()["tokenizer"] == tokenizer
+    assert "".join(sample_text(study.run_dir, "a b", 1)).startswith("a b")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_other", [False, True])
+def test_a_tokenizer_is_listed_counted_and_delivered(tmp_path, monkeypatch, has_other):
+    study = make_text_study(tmp_path, monkeypatch)
+    if has_other:  # The coordinator's file of that name must not be taken for it.
+        Tokenizer(models.WordLevel({"c": 0}, "c")).save(str(tmp_path / "t.json"))
 
     def script():
         with pytest.raises(InvalidSchemeError, match=r"no room.*whole tokenizer"):
@@ -278,3 +308,29 @@ def test_files_have_a_version_and_a_later_one_is_refused(tmp_path):
     for read in (read_site_file, lambda path: Authority.open(path).num_sites):
         with pytest.raises(SetupError, match="later version"):
             read(tmp_path)
+
+
+def test_a_coordinator_finds_its_tokenizer_also_beside_the_weights(tmp_path):
+    scheme, _ = load_text("""model transformer { }
+        data text { files = "a.txt"; tokenizer = "t.json" }""")
+    scheme = replace(scheme, train=replace(scheme.train, pretrained="base"))
+    assert read_tokenizer(scheme, tmp_path) is None
+    (tmp_path / "base").mkdir()
+    for name in ("base/tokenizer.json", "t.json"):
+        (tmp_path / name).write_bytes(f"{name}\r\n".encode())
+        assert read_tokenizer(scheme, tmp_path) == f"{name}\r\n"
+
+
+@pytest.mark.slow
+def test_a_site_stops_if_the_coordinator_loses_its_tokenizer(tmp_path, monkeypatch):
+    study = make_text_study(tmp_path, monkeypatch)
+    (tmp_path / "t.json").write_text((tmp_path / "site0/t.json").read_text())
+    check, checked = join._Site._check_offer, []
+    monkeypatch.setattr(
+        join._Site, "_check_offer", lambda *x: checked.append(x) or check(*x)
+    )
+    study.train()
+    site, offer = checked[-1]
+    check(site, offer)
+    with pytest.raises(SetupError, match="no longer has the same tokenizer"):
+        check(site, Message({**offer.header, "tokenizer": None}))
