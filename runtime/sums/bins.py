@@ -1,7 +1,12 @@
 """Pools the rows of neighbouring bins, so that no small count leaves a site.
 
-Rows are moved and never suppressed. So the total stays what it was, and neither a count
-nor a difference between the total and some counts lies between 1 and `min_rows - 1`.
+A site is one holder of data, and its policy may demand that every count which it sends
+is 0 or covers at least `min_rows` rows. To meet that demand, the rows of a histogram
+are gathered into *pools* of at least that size, and each pool is counted in one bin.
+
+Rows are moved to other bins and never suppressed. So the total stays what it was, and
+neither a count nor a difference between the total and some counts lies between 1 and
+`min_rows - 1`.
 """
 
 import numpy as np
@@ -13,7 +18,7 @@ NUM_SCORE_BINS = 512
 
 
 def check_total(total: int, min_rows: int, subject: str, advice: str) -> None:
-    """Raises `DataError` if there are too few rows to pool."""
+    """Raises `DataError` if there are some rows, but too few to fill one pool."""
     if 0 < total < min_rows:
         raise DataError(
             f"this site would count fewer than {min_rows:,} {subject}, the policy's "
@@ -24,8 +29,9 @@ def check_total(total: int, min_rows: int, subject: str, advice: str) -> None:
 def pool_counts(counts: Array, min_rows: int) -> Array:
     """Returns counts that are 0 or at least `min_rows`, with the same total.
 
-    The running total is rounded to the nearest one allowed, so rows move both ways. It
-    errs by at most `min_rows / 2`, and among the last rows by less than `min_rows`.
+    The running total is rounded to the nearest one allowed, so rows move both ways. The
+    rounded running total errs by at most `min_rows / 2`, and among the last rows by
+    less than `min_rows`.
 
     Raises:
         DataError: If the total itself is too small.
@@ -72,7 +78,12 @@ def find_pool_ranges(bins: Array, min_rows: int) -> tuple[Array, Array]:
 def count_by_label(
     bins: Array, labels: Array, min_rows: int, weights: Array | None = None
 ) -> Array:
-    """Counts rows as `[ends, labels 0 and 1, bins]`, at both ends of their pools."""
+    """Returns histograms of the scores of each label, in the shape `[2, 2, bins]`.
+
+    The second dim is the label, 0 or 1. Along the first dim, each row is counted once
+    in the lowest bin of its pool and once in the highest, so the two histograms enclose
+    the true one.
+    """
     counts = np.zeros((2, 2, NUM_SCORE_BINS))
     for label in range(2):
         is_own = labels == label
@@ -83,10 +94,13 @@ def count_by_label(
 
 
 def bound_auroc(counts: Array) -> Array:
-    """Returns the area under the ROC curve of such counts, and how far it may err.
+    """Returns the area under the ROC curve and a bound on its error.
 
-    Bins leave the order of some pairs of rows open. Those count as ties, so the area
-    errs by at most half their share.
+    `counts` are the histograms of `count_by_label`. The area is the share of the pairs
+    of a positive and a negative row in which the positive row has the higher score.
+
+    Bins leave the order of some pairs of rows open. Those pairs count as ties, so the
+    area errs by at most half their share.
     """
     lowest, highest = counts / counts.sum(-1, keepdims=True)
     right, wrong = (lowest[k, 1:] @ np.cumsum(highest[1 - k])[:-1] for k in (1, 0))

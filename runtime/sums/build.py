@@ -1,4 +1,9 @@
-"""Builds the model of a scheme that learns by sums, and the user's own."""
+"""Builds the model that a scheme fits by sums, and binds it to the data.
+
+A scheme is the user's declaration of a run. Its `model` names either a built-in model
+from `MODELS` or an algorithm that the user has defined with `sums`. `make_passes` is
+the entry point for a run.
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -68,12 +73,14 @@ def sums(
     The functions get NumPy arrays in flat dicts, and must not modify them.
 
     Args:
-        statistics: `(params, rows) -> sums` over a chunk with `rows.x`, `rows.y` and
-            `rows.weights`. Several threads call it. A sum named `loss` is logged.
+        statistics: `(params, rows) -> sums` over a chunk of rows, which has `rows.x`,
+            `rows.y` and `rows.weights`. Several threads call it. A sum named `loss` is
+            logged.
         update: `(params, totals) -> params`, given the sums over all rows of all sites.
         init: The first parameters, or a function from the seed to them.
-        done: `(before, after) -> bool` of an update. By default, whether no parameter
-            has changed by more than `train.tolerance`, relative to 1 or to its size.
+        done: `(before, after) -> bool`, which gets the parameters around an update and
+            says whether the run ends. By default, it ends when no parameter has changed
+            by more than `train.tolerance`, relative to 1 or to its size.
         **optional: `predict`, `measure`, `max_passes` and the rest of `Sums`.
 
     Example:
@@ -108,6 +115,7 @@ def name_user_sums(scheme: Scheme, algorithm: Sums) -> Scheme:
 
 
 def _make_built_in(model: Any, columns: Columns, tolerance: float) -> Sums:
+    """Builds a built-in model, on derived features if the model has `terms`."""
     make = MODELS[type(model)]
     if not (terms := get_terms(model)):
         return make(model, columns, tolerance)
@@ -138,7 +146,11 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
 
 
 def make_passes(scheme: Scheme, data: Dataset, note: LogFn) -> tuple[Scheme, Passes]:
-    """Binds a scheme's model to its data, and shortens the run to what it may need."""
+    """Binds a scheme's model to its data, and caps the steps at the model's bound.
+
+    A step is one pass over the rows. The returned scheme has no more steps than the
+    model's `max_passes`. `note` receives warnings for the user.
+    """
     columns = describe_columns(scheme, data)
     if isinstance(scheme.model, Logistic) and not columns.classes:
         raise ValueError("`logistic` needs targets that are the indices of classes")

@@ -1,4 +1,7 @@
-"""One further pass at a regression's solution, for robust errors and for the AUROC.
+"""Adds a closing pass over the rows, for robust standard errors and the AUROC.
+
+Both need the final coefficients, so they are summed once the regression has converged.
+Robust and clustered errors come from the sandwich estimator:
 
     covariance = factor * H^-1 (sum_g s_g s_g^T) H^-1
 
@@ -20,7 +23,11 @@ from diamond.runtime.sums.newton import unpack_hessian
 
 
 def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
-    """Returns `sums`, with one more pass once it is done, if the model asks for it."""
+    """Returns the model `sums` with a closing pass, if its settings ask for one.
+
+    A model's statistics must have the same shapes in every pass, so the additional sums
+    are zeros until the fit has converged.
+    """
     is_robust = model.term.errors != "classical"
     has_auroc = getattr(model.term, "auroc", False)
     if not (is_robust or has_auroc):
@@ -49,7 +56,8 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
         return after
 
     def needs_whole_site(params: Arrays) -> bool:
-        # Neither a cluster nor a bin that a policy joins may be cut into chunks.
+        # A cluster's gradient is summed before it is squared, and small bins are pooled
+        # over the whole site, so neither can be computed chunk by chunk.
         is_whole = model.term.errors == "clustered" or has_auroc
         return bool(is_whole and params["is_done"]) or sums.needs_whole_site(params)
 
@@ -66,7 +74,10 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
 def _find_cluster_gradients(
     model: LinearModel, params: Arrays, rows: StudyRows
 ) -> Array:
-    """Returns `[weights, clusters]`, with no cluster before the closing pass."""
+    """Returns the gradient of each cluster's loss, as `[coefficients, clusters]`.
+
+    Before the closing pass the array has no clusters, so its products are zero.
+    """
     if not params["is_done"]:
         return np.zeros((params["weights"].size, 0))
     has_weight = rows.weights > 0
@@ -78,7 +89,7 @@ def _find_cluster_gradients(
 
 
 def _find_sandwich(model: LinearModel, params: Arrays, totals: Arrays) -> Arrays:
-    """Returns the parameters that hold the covariance."""
+    """Returns the parameters that hold the sandwich covariance and its errors."""
     weights, count = params["weights"], totals["clusters"].round()
     if count < 2:
         raise FitError(
@@ -96,11 +107,13 @@ def _find_sandwich(model: LinearModel, params: Arrays, totals: Arrays) -> Arrays
 
 
 def _count_scores(model: LinearModel, params: Arrays, rows: StudyRows) -> Array:
-    """Returns `[ends, classes, bins]` for all rows of a site."""
+    """Returns the histograms of a site's scores, as `count_by_label` lays them out."""
     if not params["is_done"]:
         return np.zeros((2, 2, NUM_SCORE_BINS))
     _, (scores,) = model.make_design(params, rows)
-    # Bins are equal in the probability that classes of one size would give a row.
+    # The bins have equal widths in the probability that a row would have if both
+    # classes were equally frequent. A rare class would otherwise crowd all rows into
+    # the lowest bins.
     chances = (1 + np.tanh((scores - params["log_odds"]) / 2)) / 2
     bins = np.minimum(chances * NUM_SCORE_BINS, NUM_SCORE_BINS - 1).astype(int)
     labels = np.where(rows.weights > 0, rows.y, -1)

@@ -1,4 +1,9 @@
-"""Derives the `Columns` of a dataset, and saves them for a run's result."""
+"""Names the features and classes of a dataset, for a model that learns by sums.
+
+A run stores this description, the `Columns`, in its `inputs.json`, so that results can
+be labelled without the data. A site, which is one holder of data, also sends it to the
+coordinator of a run between sites, which has no data of its own.
+"""
 
 import math
 from collections.abc import Mapping
@@ -12,7 +17,7 @@ COLUMNS = "columns"  # key in `inputs.json`, and in a site's summary
 
 
 def describe_columns(scheme: Scheme, data: Dataset) -> Columns:
-    """Names the features and classes."""
+    """Returns the names of a dataset's features and classes, and its number of rows."""
     state = data.fingerprint.preprocessing
     shapes = data.example_shapes()
     if COLUMNS in state:  # A coordinator has only what a site has told it.
@@ -30,6 +35,7 @@ def describe_columns(scheme: Scheme, data: Dataset) -> Columns:
 
 
 def _describe_table(scheme: Scheme, state: Mapping[str, Any]) -> Columns:
+    """Describes a table's features, with the numbers before the categories."""
     layout, stats = state["layout"], state["survey"]
     has_codes = isinstance(scheme.model, Factors)
     features: list[str] = []

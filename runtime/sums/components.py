@@ -1,8 +1,9 @@
-"""`components`: the leading eigenvectors of the covariance matrix.
+"""`components`: finds principal components, the covariance's leading eigenvectors.
 
-One pass sums the matrix, and a second does so again if a column's mean is far larger
-than its spread. A site sends `(features + 1) * (features + 2) / 2` numbers a pass. As
-in scikit-learn, the largest entry of a component is positive.
+One pass over the rows sums the matrix. If a column's mean is far larger than its
+spread, that sum has lost digits, and the pass is repeated about the mean. Each site, or
+holder of data, sends `(features + 1) * (features + 2) / 2` numbers a pass. As in
+scikit-learn, the sign of a component is chosen so that its largest entry is positive.
 """
 
 from collections.abc import Mapping

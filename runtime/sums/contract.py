@@ -1,9 +1,10 @@
 """The contract of a model that learns by sums: map rows to statistics, add, update.
 
-A step is one pass. Every site cuts its training rows into chunks and adds up their
-`statistics`, one all-reduce adds up the sites' sums, and every site applies `update` to
-the totals. Only the all-reduce is compiled. The functions here run on the host, on
-NumPy arrays in fp64, so they may branch, raise, and call LAPACK or a jitted function.
+A site is one holder of data, and a step of a run is one pass over the rows of all
+sites. Every site cuts its training rows into chunks and adds up their `statistics`, one
+all-reduce adds up the sites' sums, and every site applies `update` to the totals. Only
+the all-reduce is compiled. The functions here run on the host, on NumPy arrays in fp64,
+so they may branch, raise, and call LAPACK or a jitted function.
 
 This is the statistical query form of Chu et al., "Map-Reduce for Machine Learning on
 Multicore" (2006).
@@ -45,12 +46,16 @@ class Rows(NamedTuple):
 
 
 class StudyRows(Rows):
-    """The `Rows` that a pass yields. They still unpack into three arrays.
+    """`Rows` with the further columns of a study, such as events and clusters.
+
+    A pass hands these to the model. They still unpack into `x`, `y` and `weights`.
 
     Attributes:
-        roles: Further columns by their role, if the table has them: `EVENT` is 1.0 or
-            0.0, `OFFSET` is added to the score, and equal `CLUSTER`s are one group.
-        min_rows: The fewest rows that this site's policy allows behind a count.
+        roles: The further columns that the table has, by their role. `EVENT` is 1.0 for
+            an event and 0.0 for a censored row, `OFFSET` is added to the linear
+            predictor, and rows with the same `CLUSTER` form one cluster.
+        min_rows: The fewest rows that a count may cover, if it is not 0. The site's
+            policy, which limits what may leave the site, sets it.
     """
 
     roles: Mapping[str, NDArray[Any]] = MappingProxyType({})
@@ -95,17 +100,19 @@ class Sums(NamedTuple):
         init: `seed -> params`, which is the same at all sites.
         statistics: `(params, rows) -> sums`. The sums of two chunks must add up to
             those of their union. They are all that leaves a site. To learn their
-            shapes, it is called once with the initial parameters and a row of zeros.
+            shapes, the function is called once with the initial parameters and a row of
+            zeros.
         update: `(params, totals) -> params`. May raise `FitError`.
         done: `(params before, params after an update) -> whether the run ends`.
         predict: `(params, x) -> outputs`, in JAX, with a leading dim of rows.
         measure: `(params, batch) -> metrics` of shape `[rows]` with a "loss", in JAX.
-            A held-out batch has `x`, `y`, and perhaps weights `w` with a mean near 1.
+            A batch of held-out rows has `x`, `y`, and perhaps weights `w` with a mean
+            near 1.
         report: Converts the means of `measure` to the reported metrics.
         max_passes: A bound on the number of passes that holds for all data, if any.
         tabulate: `params -> records`, the table that a run ends with.
         export: `params -> arrays`, the model without the state of its solver.
-        is_rough: `params -> whether estimates will do for the next pass`. A site with
+        is_rough: `params -> whether the next pass may estimate its sums`. A site with
             many rows then reads a sample, and scales its sums up.
         needs_whole_site: `params -> whether the next pass takes all rows of a site as
             one chunk`, for statistics that add up over sites but not over their parts.
@@ -129,6 +136,7 @@ class Sums(NamedTuple):
     tabulate_more: Callable[[Arrays], dict[str, Records]] = lambda params: {}
 
 
-# Builds a built-in model from its term, the columns and `train.tolerance`. It raises
-# `ValueError` if the term does not suit the columns.
+# A factory builds a built-in model from its term (its settings in the scheme), the
+# columns and `train.tolerance`. It raises `ValueError` if the term does not suit the
+# columns.
 SumsFactory = Callable[[Any, Columns, float], Sums]

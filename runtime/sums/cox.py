@@ -2,8 +2,11 @@
 
     hazard of a row = baseline of its site (time) * exp(offset + x W)
 
-Rows are compared only within a site, so no time leaves it. A site sends the gradient
-and the Hessian's triangle of its partial likelihood.
+A site is one holder of data, and each site is a stratum. Risk sets thus hold the rows
+of a single site, so no time of an event leaves it. A site sends the gradient of its
+partial likelihood (`risk_sets.py`) and the lower triangle of the Hessian. The model has
+no intercept, but its arrays keep the intercept's place, so that `newton.py` can treat
+it like any other regression.
 """
 
 from collections.abc import Iterator
@@ -33,14 +36,19 @@ from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regression import solve_model
 from diamond.runtime.sums.risk_sets import PartialLikelihood
 
-# The likelihood has no maximum where a column keeps only this share of its curvature.
+# A coefficient is taken to grow without bound once the curvature along it, per event
+# and in standardized units, has fallen below this.
 VANISHED = 1e-10
 MAX_OVERFLOWS = 12
 _COUNTS = ("num_rows", "num_events", "sites_without_events", "weighted_sites")
 
 
 def cox(term: Cox, columns: Columns, tolerance: float) -> Sums:
-    """Builds `cox`."""
+    """Builds the Cox model, whose update also guards against diverging coefficients.
+
+    A step after which the risks overflow is shortened. If that happens too often, or if
+    the likelihood has become flat along a coefficient, the fit raises `FitError`.
+    """
     model = _Hazards(term, columns)
     solver = newton.Newton(model, tolerance)
 
@@ -65,6 +73,8 @@ def cox(term: Cox, columns: Columns, tolerance: float) -> Sums:
 
 
 class _Hazards(LinearModel):
+    """The Cox model, in the form that Newton's method needs."""
+
     has_baseline = True
     ratio = "hazard_ratio"
 
@@ -75,12 +85,15 @@ class _Hazards(LinearModel):
         site, (x, _, weights) = self._differentiate(params, rows, by_row=False), rows
         events = weights * rows.roles[EVENT]
         total = events.sum()
-        # Far from the solution, rounding may leave no curvature.
+        # Far from the solution, rounding may leave no curvature. A small floor on the
+        # diagonal keeps the Hessian invertible.
         floor = degeneracy.FLAT * total * newton.get_scales(params)[:, 0] ** 2
         hessian = np.pad(site.hessian, (1, 0)) + np.diag(
             floor * (params["num_steps"] > 0)
         )
-        # An intercept's row would sum each column, by the rows' shares in the fit.
+        # In other regressions, the Hessian's first row holds weighted sums of the
+        # columns, from which the solver takes their means. Here the events are the
+        # weights.
         sums = np.r_[total, events @ x - total * params["center"]]
         hessian[:, 0] = self.get_basis(params) @ sums
         counts = np.count_nonzero(weights), np.count_nonzero(events)

@@ -1,5 +1,8 @@
 """Finds the columns for which a regression has no unique or no finite solution.
 
+Collinear columns leave the coefficients undetermined. Separation, where some columns
+predict the class of some rows perfectly, makes them grow without bound.
+
 The test for separation follows Albert and Anderson, "On the existence of maximum
 likelihood estimates in logistic regression models" (1984): there is no finite solution
 if some direction moves rows towards their class, and none away from it.
@@ -12,14 +15,20 @@ from diamond.runtime.sums.moments import Array, name_columns
 
 # Columns are collinear if their correlation matrix has an eigenvalue under this.
 COLLINEAR = 1e-11
-# Moves away from a class count as none if they are this small beside the others.
+# A direction separates the classes if it moves rows away from their own class by less
+# than this fraction of what it moves rows towards it.
 SEPARATING = 1e-8
 # A curvature under this fraction of the others is lost in rounding.
 FLAT = 1e-13
 
 
 def list_references(columns: Columns, mean: Array) -> list[int]:
-    """Returns the first value with rows, of each category that no row lacks."""
+    """Returns the index of the reference level of each categorical column.
+
+    The reference is the first level that has rows, going by the features' `mean`. A
+    column with missing values has none, since its one-hot features do not add up to 1
+    and so are not collinear with the intercept.
+    """
     return [
         group[mean[group] > 0][0]
         for group in _list_categories(columns)
@@ -34,14 +43,21 @@ def _list_categories(columns: Columns) -> list[Array]:
 
 
 def mark_collinear(scatter: Array, limit: float = COLLINEAR) -> Array:
-    """Marks the columns behind the eigenvalues of the correlations under `limit`."""
+    """Marks the columns that take part in a nearly exact linear dependence.
+
+    Such a dependence is an eigenvector of the correlation matrix whose eigenvalue is
+    under `limit`.
+    """
     norms = np.sqrt(np.diag(scatter))
     values, vectors = np.linalg.eigh(scatter / norms / norms[:, None])
     return np.asarray(np.linalg.norm(vectors[:, values < limit], axis=1) > 1e-4)
 
 
 def make_collinearity_error(names: Array, l2: float | None) -> FitError:
-    """Names the columns, and the ways out. `l2` is None for a model without it."""
+    """Returns the error that names collinear columns and suggests remedies.
+
+    `l2` is the model's ridge penalty, or None if the model has no such setting.
+    """
     penalty = "" if l2 is None else f", or {'raise' if l2 else 'set'} `l2`"
     advice = "if they are powers or products, subtract a typical value from each factor"
     if any(":" in name and "=" in name for name in names):
@@ -53,9 +69,11 @@ def make_collinearity_error(names: Array, l2: float | None) -> FitError:
 
 
 def find_flat_direction(hessian: Array, inverse: Array) -> Array | None:
-    """Returns a direction that moves only rows whose class is certain within rounding.
+    """Returns a direction in which the loss has no curvature beyond rounding, if any.
 
-    A long step can get there at once, and the later steps are then noise.
+    Such a direction moves only rows whose class is already predicted with certainty,
+    which is a sign of separation. One long Newton step can reach that state, and the
+    later steps are then noise, so separation cannot be read from them.
     """
     inflation = np.abs(np.diag(inverse) * np.diag(hessian))
     return inverse[inflation.argmax()] if inflation.max() > 1 / FLAT else None
@@ -67,18 +85,20 @@ def name_separating(
     """Names the columns that matter in a direction along which the loss falls forever.
 
     Args:
-        columns: For the names.
-        direction: `[features, outputs]`.
-        spread: Of each column, and 0 for a reference.
-        curvatures: `[features, outputs, outputs]`: the rows' own, times each column.
-        total: `[outputs, outputs]`: that of all rows.
+        columns: The description of the features, which has their names.
+        direction: The change of the coefficients, as `[features, outputs]`.
+        spread: The standard deviation of each feature, and 0 for a reference level.
+        curvatures: For each feature, the sum over rows of its value times the second
+            derivative of the row's loss, as `[features, outputs, outputs]`.
+        total: The sum of those second derivatives alone, as `[outputs, outputs]`.
     """
     sizes = np.linalg.norm(direction, axis=1) * spread
     for group in _list_categories(columns):
         own = curvatures[group]
         if len(group) and np.isclose(np.trace(own.sum(0)), np.trace(total), 1e-6, 0):
-            # If the reference runs away, all other values seem to. So compare them
-            # with the one whose rows are least certain, which stays where it is.
+            # If the reference level is the separated one, the coefficients of all other
+            # levels seem to diverge. So compare each level with the one whose rows are
+            # predicted least certainly, which does not diverge.
             steady = group[np.linalg.eigvalsh(own)[:, 0].argmax()]
             moves = np.linalg.norm(direction[group] - direction[steady], axis=1)
             has_rows = own.any((1, 2)) | (spread[group] > 0)

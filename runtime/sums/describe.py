@@ -1,7 +1,8 @@
 """`describe`: the counts, shares, means and standard deviations of each group.
 
-The first pass finds the means, and the second sums squares about them, which loses no
-digits. Categories, classes and events are columns of 0 and 1, whose mean is a share.
+The first pass over the rows finds the means, and the second sums squares about them,
+which loses no digits. Categories, classes and events are columns of 0 and 1, whose mean
+is a share.
 """
 
 from collections.abc import Callable
@@ -26,7 +27,10 @@ _NOTES = (
 
 
 class Groups(NamedTuple):
-    """The levels of the column `by`, or without it the single group None."""
+    """The groups into which the column `by` divides the rows, one for each level.
+
+    Without `by`, all rows form a single group, whose name is None.
+    """
 
     names: tuple[str | None, ...]
     mark: Callable[[StudyRows], Array]  # bool[groups, rows]
@@ -58,7 +62,7 @@ def find_groups(by: str | None, columns: Columns) -> Groups:
 
 
 def describe(term: Describe, columns: Columns, tolerance: float) -> Sums:
-    """Builds `describe`."""
+    """Builds the model that computes descriptive statistics in two passes."""
     model = _Description(columns, term.by)
     return Sums(
         model.init,
@@ -72,6 +76,12 @@ def describe(term: Describe, columns: Columns, tolerance: float) -> Sums:
 
 
 class _Description:
+    """The sums and the table of `describe`, whose arrays are `[groups, lines]`.
+
+    The first group holds all rows. A line of the table describes a numeric column, or
+    one level of a categorical column.
+    """
+
     def __init__(self, columns: Columns, by: str | None) -> None:
         self.columns, self.groups = columns, find_groups(by, columns)
         self.names = list(dict.fromkeys([None, *self.groups.names]))

@@ -1,9 +1,12 @@
 """Derives a regression's features from the table's, by its `terms`.
 
-The model gets the derived `Columns` and rows, and knows nothing of the terms. The same
-functions compute on NumPy's arrays in a pass, and on JAX's for predictions.
+The `terms` are the transforms that the user lists: logarithms, powers, bands, splines
+and interactions. The model gets the derived `Columns` and rows, and knows nothing of
+the terms. The same functions compute on NumPy's arrays in a pass, and on JAX's for
+predictions.
 
-The basis of a spline is that of Harrell, "Regression Modeling Strategies" (2015), 2.4.
+Splines are restricted cubic splines, in the basis of Harrell, "Regression Modeling
+Strategies" (2015), 2.4.
 """
 
 import bisect
@@ -31,21 +34,23 @@ class Variable(NamedTuple):
     features: Sequence[str]
     compute: Callable[[Any], list[Any]]  # from `Rows.x` to a vector for each feature
     levels: tuple[str, ...] = ()  # of a category, with the reference first
-    # Ranges of the first feature, outside which some combination of all is zero.
+    # For a spline, these are the ranges of the column on which its B-splines are not
+    # zero. A combination of the features thus depends on the rows of one range alone.
     supports: Sequence[tuple[float, float]] = ()
 
     def drop_reference(self) -> "Variable":
-        """Returns the features that have a coefficient."""
+        """Returns the variable without the feature of its reference level, if any."""
         start = 1 if self.levels else 0
         return Variable(self.features[start:], lambda x: self.compute(x)[start:])
 
 
 class Design:
-    """The features of a regression.
+    """The features of a regression, and how to compute them from a table's.
 
     Attributes:
-        columns: Their names: numbers, then interactions, then one-hot categories.
-        variables: Those of each column of the table, by its name.
+        columns: The description of the derived features. Numbers come first, then
+            interactions, then one-hot categories.
+        variables: The features that stand for each column of the table, by its name.
         interactions: The variables that each interaction multiplies.
 
     Raises:
@@ -90,7 +95,7 @@ class Design:
         return x.__array_namespace__().stack(vectors).T
 
     def adapt(self, sums: Sums) -> Sums:
-        """Makes a model of the derived features take the table's."""
+        """Wraps a model of the derived features, so that it takes the table's rows."""
         derive, predict, measure = self.derive, sums.predict, sums.measure
         return sums._replace(
             statistics=lambda params, rows: sums.statistics(
@@ -129,6 +134,8 @@ def _list_variables(columns: Columns) -> dict[str, Variable]:
 
 
 def _multiply(variables: Sequence[Variable]) -> Variable:
+    """Returns an interaction: all products of one feature from each variable."""
+
     def compute(x: Any) -> list[Any]:
         products = itertools.product(*(factor.compute(x) for factor in factors))
         return list(map(math.prod, products))
@@ -182,7 +189,8 @@ def _make_spline(term: Spline, name: str, index: int) -> Variable:
         def cube(knot: float) -> Any:  # The divisor gives it the column's unit.
             return (x[:, index] - knot).clip(0) ** 3 / (last - knots[0]) ** 2
 
-        # These cancel the cubes and the squares beyond the last knot.
+        # These two terms cancel the cubic and quadratic parts beyond the last knot, so
+        # that the spline is linear there.
         near, far = (cube(k) / (last - penultimate) for k in (penultimate, last))
         bends = (cube(k) - near * (last - k) + far * (penultimate - k) for k in knots)
         return [x[:, index], *bends]

@@ -1,4 +1,8 @@
-"""Describes learning by sums, for `diamondc explain` and for a site that joins."""
+"""Describes a run that learns by sums: its step, and what each site sends.
+
+`diamondc explain` prints this text. A site, which is one holder of data, also sees the
+list of sums when it joins a run.
+"""
 
 from dataclasses import replace
 
@@ -8,7 +12,11 @@ from diamond.runtime.sums.passes import Passes
 
 
 def rewrite_equations(plan: Plan) -> Plan:
-    """Returns the plan with the step as a whole, and not as its compiled part."""
+    """Returns the plan with equations that describe a whole pass over the rows.
+
+    The compiler sees only the all-reduce, and would describe it as a step of gradient
+    descent.
+    """
     axes = [axis.name for axis in reversed(plan.axes) if axis.size > 1]
     equations = (
         "s = the statistics at x, summed over a device's rows on its host",
@@ -49,7 +57,7 @@ def describe_passes(passes: Passes, plan: Plan) -> str:
 
 
 def describe_sums(passes: Passes) -> list[str]:
-    """Lists the sums of a pass."""
+    """Returns lines that list the name and shape of each sum that a site sends."""
     size = passes.data.shape[1]
     rows = [
         [f"`{name}`", " x ".join(map(str, shape)) or "1"]

@@ -1,14 +1,16 @@
-"""`factors`: alternating least squares on the ratings of two categories.
+"""`factors`: factorizes a matrix of ratings by alternating least squares.
 
     minimize  sum_i w_i * ((r_i - u_i . v_i)^2 + l2 * (|u_i|^2 + |v_i|^2))
 
-Row i has the factors u_i of its user and v_i of its item. A pass solves for all users,
-and the next for all items. The penalty thus grows with the number of ratings, as in
-Zhou et al., "Large-scale parallel collaborative filtering for the Netflix prize"
-(2008).
+The table's two categorical columns name a user and an item. Row i has the rating r_i,
+the weight w_i, and the factors u_i of its user and v_i of its item. One pass over the
+rows solves for all users, and the next for all items. The penalty is inside the sum, so
+it grows with the number of ratings, as in Zhou et al., "Large-scale parallel
+collaborative filtering for the Netflix prize" (2008).
 
-A site sends `max(users, items) * (rank + 1) * (rank + 2) / 2` numbers a pass. They are
-sums over one user's ratings, so they do not hide that user.
+Each site, or holder of data, sends `max(users, items) * (rank + 1) * (rank + 2) / 2`
+numbers a pass. Each sum covers the ratings of a single user or item, so the sums do not
+hide individual users.
 """
 
 from collections.abc import Mapping
@@ -26,7 +28,7 @@ SIDES = ("users", "items")
 
 
 def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
-    """Builds `factors`."""
+    """Builds the model, which needs exactly two categorical columns."""
     if len(columns.categories) != 2:  # A wildcard may have matched more.
         names = moments.name_columns(columns.categories)
         raise ValueError(f"`factors` needs two `categories`, but has {names}")
@@ -82,7 +84,7 @@ def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
         }
 
     def predict(params: Any, x: jax.Array) -> jax.Array:
-        """A user or an item without training rows gets the mean of all ratings."""
+        """Predicts ratings. A user or an item without training rows gets the mean."""
         user, item = jnp.asarray(x).astype(int).T
         users, items, is_rated = (jnp.asarray(params[k]) for k in (*SIDES, "is_rated"))
         is_known = (x >= 0).all(1) & (is_rated[0, user] * is_rated[1, item] > 0)

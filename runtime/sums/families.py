@@ -1,4 +1,10 @@
-"""What sets the regressions apart: the distribution of the target, given its scores."""
+"""Defines the families of regression: Gaussian, categorical and Poisson.
+
+A row's *score* is its linear predictor, and a family is the distribution of the target
+given the score. Each family supplies the derivatives of its loss, a starting point for
+Newton's method (`newton.py`), and its statistics of fit. `linear_model.py` documents
+the methods that the families share with the Cox model.
+"""
 
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping
@@ -24,7 +30,8 @@ from diamond.runtime.sums.linear_model import (
 from diamond.runtime.sums.moments import Array, solve
 
 MAX_OFFSET = 50.0  # of a rate or an odds
-# Fits that exist have mostly ended by then, and never pay for the test.
+# The test for separation starts after this many Newton steps. Most fits that have a
+# finite solution have ended by then, and never pay for the test.
 STEPS_BEFORE_SEPARATION_TEST = 5
 
 
@@ -33,18 +40,18 @@ class Family(LinearModel):
 
     @abstractmethod
     def differentiate(self, scores: Array, y: Array) -> likelihoods.Derivatives:
-        """Returns the loss of each row, with two derivatives."""
+        """Returns each row's loss, with its first two derivatives by the scores."""
 
     @abstractmethod
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
-        """Returns the family's further sums."""
+        """Returns the sums that the family needs beside loss, gradient and Hessian."""
 
     @abstractmethod
     def compare(self, predictions: Any, y: Any) -> dict[str, Any]:
         """Returns the metrics of each row, in JAX."""
 
     def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
-        """Adds up the rows' own."""
+        """Sums the weighted loss, gradient and Hessian of the rows, and the `tally`."""
         (design, scores), weights = self.make_design(params, rows), rows.weights
         tally = self.tally(params, rows, design)
         losses, slopes, curvatures = self.differentiate(scores, rows.y)
@@ -53,7 +60,7 @@ class Family(LinearModel):
         return sums | {"hessian": np.array(blocks)} | tally
 
     def find_row_gradients(self, params: Arrays, rows: StudyRows) -> Array:
-        """Multiplies each row by its slopes."""
+        """Returns each row's gradient: its features times the slope of its loss."""
         design, scores = self.make_design(params, rows)
         slopes = self.differentiate(scores, rows.y).slopes
         return np.concatenate(design[:, None] * slopes)
@@ -78,10 +85,17 @@ class Family(LinearModel):
     def _sum_moves(
         self, params: Arrays, rows: StudyRows, design: Array, gain: Any
     ) -> Array:
-        """Sums how much rows lose and gain in the end, if scores change on and on."""
+        """Sums the evidence for separation along two directions of the coefficients.
+
+        `gain` maps a change of the scores to how far it moves each row towards its
+        observed target, which is negative for a move away. For each direction, the
+        result holds the total of the moves away and the total of the moves towards. If
+        no row moves away, the loss falls forever along that direction.
+        """
         moves = np.zeros((2, 2))
         if params["num_steps"] >= STEPS_BEFORE_SEPARATION_TEST and not self.l2:
-            # The weights show a separation of all rows, and the last step one of some.
+            # The coefficients themselves reveal complete separation, and their last
+            # step reveals quasi-complete separation, which affects only some rows.
             for row, name in enumerate(("weights", "step")):
                 gains = gain(params[name].T @ design) * rows.weights
                 moves[row] = -np.minimum(gains, 0).sum(), np.maximum(gains, 0).sum()
@@ -89,14 +103,15 @@ class Family(LinearModel):
 
 
 class _Gaussian(Family):
-    """`linear`."""
+    """The family of `linear`, which is weighted least squares."""
 
     is_least_squares = True
     differentiate = staticmethod(likelihoods.squared_error)
 
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
-        # Stored runs fix the number of sums. The first pass needs no count, so there
-        # each row has its share of the log-likelihood's constant.
+        # One sum serves two purposes, since stored runs fix the number of sums. The
+        # first pass uses it for the constant of the log-likelihood, and later passes
+        # use it to count the rows.
         weights = rows.weights[rows.weights > 0]
         if params["num_steps"]:
             return {"rows_or_log_weights": np.array(len(weights), float)}
@@ -138,7 +153,7 @@ class _Gaussian(Family):
 
 
 class _Categorical(Family):
-    """`logistic`, which predicts a logit for each class."""
+    """The family of `logistic`, which predicts a logit for each class."""
 
     def __init__(self, term: Logistic, columns: Columns) -> None:
         super().__init__(term, columns)
@@ -238,7 +253,7 @@ class _Categorical(Family):
 
 
 class _Counts(Family):
-    """`poisson`, which predicts the mean count."""
+    """The family of `poisson`, which predicts the mean count."""
 
     ratio = "rate_ratio"
     differentiate = staticmethod(likelihoods.poisson_deviance)
@@ -273,7 +288,8 @@ class _Counts(Family):
         return {"saturated": totals["saturated"], "null_deviance": 2 * loss}
 
     def guess(self, totals: Arrays, products: Products) -> Guess:
-        # Newton's step from the null model, with the intercept for normal columns.
+        # The guess is Newton's step from the null model. Its intercept is lowered so
+        # that the mean rate stays right if the columns are normally distributed.
         exposure, scatter, cross, ridge = products
         rate, loss = self._fit_null(totals)
         slopes = solve(rate * scatter + ridge, cross)
@@ -283,7 +299,7 @@ class _Counts(Family):
         return Guess(np.log(rate) - min(variance, 1) / 2, slopes, loss, np.log(rate))
 
     def _fit_null(self, totals: Arrays) -> tuple[Any, Any]:
-        """Returns the rate and the loss without any column."""
+        """Returns the rate and the loss of the null model, which has no features."""
         events, exposure = totals["events"], totals["hessian"][0, 0]
         rate = events / exposure if self.has_intercept else 1.0
         return rate, totals["log_rates"] + rate * exposure - events * (1 + np.log(rate))
@@ -329,13 +345,18 @@ def _find_baseline(value: Value, columns: Columns) -> int:
 def _discriminate(
     products: Products, shares: Array, contrasts: Array
 ) -> tuple[Array, Array]:
-    """Returns the intercepts and weights that are exact for normal classes."""
+    """Returns the intercepts and coefficients of linear discriminant analysis.
+
+    They equal those of logistic regression if the classes are normally distributed with
+    one covariance, so they are a good start for Newton's method.
+    """
     covariance, cross, ridge = (x / products.weight for x in products[1:])
     codes = contrasts - shares @ contrasts
     code_covariance = (codes.T * shares) @ codes
     slopes = np.linalg.solve(code_covariance, cross.T).T
     total = covariance + ridge / np.diag(code_covariance).mean()
-    # Of classes that hardly overlap, the variance within would give weights too large.
+    # If the classes hardly overlap, the covariance within them would give coefficients
+    # that are too large, so the total covariance is used instead.
     do_overlap = np.sum(solve(total, slopes) * cross) < 0.7
     weights = solve(total - do_overlap * slopes @ cross.T, slopes)
     logits = np.log(shares) - np.sum((slopes @ codes.T) * (weights @ codes.T), 0) / 2

@@ -2,10 +2,12 @@
 
     minimize  sum_i w_i * loss_i  -  log det(Hessian) / 2
 
-Its gradient is that of the loss if each row gains half its leverage in cases of both
-classes. Leverages need the Hessian of all sites at the same weights, so a step takes
-two passes. Its own Hessian would need sums of products of three columns, so that of the
-enlarged rows stands in for it, with a secant correction (BFGS) along the last step.
+This objective has the gradient of the ordinary loss on *enlarged rows*: a row with
+leverage h counts as h / 2 more cases of each class. Leverages need the Hessian of all
+rows at the current coefficients, so a step takes two passes over the rows. The first
+sums that Hessian, and the second sums over the enlarged rows. The objective's exact
+Hessian would need sums of products of three columns, so the Hessian of the enlarged
+rows stands in for it, with a secant correction (BFGS) along the last step.
 
 Firth, "Bias reduction of maximum likelihood estimates" (1993).
 """
@@ -22,7 +24,10 @@ MAX_PASSES = 300
 
 
 def correct_bias(sums: Sums, model: Family, tolerance: float) -> Sums:
-    """Returns `sums`, which hands over to Firth's objective after the first pass."""
+    """Returns the regression `sums`, changed to minimize Firth's objective.
+
+    The ordinary regression still chooses the starting point.
+    """
     size = 1 + len(model.columns.features)
     state = {"has_leverages": np.zeros(()), "last_gradient": np.zeros(size)}
 
@@ -58,7 +63,10 @@ def _sum_enlarged_rows(
 
 
 def _check_step(model: Family, params: Arrays, totals: Arrays) -> Arrays:
-    """Shortens the last step, or prepares the leverages at its end."""
+    """Shortens the last step if the objective rose, or else prepares the leverages.
+
+    The next pass computes them from the inverse Hessian, which is stored here.
+    """
     hessian, used = moments.unpack_gram(totals["hessian"][0]), params["spread"] > 0
     objective = totals[LOSS] - np.linalg.slogdet(hessian[np.ix_(used, used)])[1] / 2
     if (rise := objective - params["objective"]) > 1e-8 * totals[LOSS]:
@@ -71,6 +79,7 @@ def _check_step(model: Family, params: Arrays, totals: Arrays) -> Arrays:
 
 
 def _take_step(params: Arrays, totals: Arrays, tolerance: float) -> Arrays:
+    """Takes a quasi-Newton step of bounded length, from the enlarged rows' sums."""
     hessian = moments.unpack_gram(totals["hessian"][0])
     scales = newton.get_scales(params)
     gradient, last = totals["gradient"][:, 0], params["step"][:, 0]

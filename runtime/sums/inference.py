@@ -1,4 +1,7 @@
-"""Wald's intervals and tests, as the records of a regression's tables."""
+"""Computes Wald's confidence intervals and tests, for the tables of a regression.
+
+A table is a list of records, each a dict from the names of its cells to their values.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -23,13 +26,14 @@ def tabulate_coefficients(
     """Returns a record for each coefficient, whose cells are finite or None.
 
     Args:
-        names: Of the columns.
-        coefficients: `[columns]`.
-        errors: The roots of the covariance's diagonal, and 0 for a column that was
-            left out. None for a fit without inference, such as a penalized one.
-        ratio: The key of the exponential of a coefficient, if that has a meaning.
-        freedom: The degrees of freedom of Student's t, which is normal by default.
-            With 0, there are no intervals or p-values.
+        names: The name of each column.
+        coefficients: The estimate for each column.
+        errors: The standard errors, with 0 for a column that was left out. None for a
+            fit without inference, such as a penalized one.
+        ratio: The name under which to report the exponential of each coefficient, such
+            as `odds_ratio`, or None to leave it out.
+        freedom: The degrees of freedom of Student's t. The default gives the normal
+            distribution. With 0, there are no intervals or p-values.
 
     Example:
         >>> [row] = tabulate_coefficients(["dose"], np.array([1.96]), np.ones(1))

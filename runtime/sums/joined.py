@@ -1,4 +1,8 @@
-"""Joins a regression and a model of its `also`, so that they share their passes."""
+"""Fits two models in the same passes over the rows.
+
+A regression's setting `also` names further models to compute from the same data, such
+as descriptive statistics. Their sums travel together with the regression's.
+"""
 
 import numpy as np
 
@@ -8,8 +12,9 @@ from diamond.runtime.sums.contract import Arrays, Records, StudyRows, Sums
 def join_sums(main: Sums, name: str, other: Sums) -> Sums:
     """Returns a model that predicts and exports as `main`, and has the tables of both.
 
-    The arrays of `other` have its name as a prefix. It sends zeros while `main` reads
-    only a sample, and once it is done. `main` always sends its loss.
+    The parameters and sums of `other` get `name` as a prefix. The sums of `other` are
+    zeros while `main` reads only a sample of the rows, and once `other` is done. The
+    sums of `main` are computed in every pass, since the run logs its loss.
     """
     prefix, done_key = f"{name}_", f"done_beside_{name}"
     zeros: Arrays = {}

@@ -1,11 +1,15 @@
 """`kaplan_meier`: survival curves from counts in fixed bins, and the log-rank test.
 
-Each time of the grid is a bin, and so is each gap between two, and all that follows the
-last. The numbers at risk are thus exact. Within a gap the order is unknown, so a
-censored row counts as half at risk, as in a life table.
+A site, which is one holder of data, sends no exact times. It counts its events and
+censored rows on a grid of the times 0, `every`, 2 `every` and so on, up to `until`.
+Each time of the grid is a bin, and so is each gap between two times, and all that
+follows the last. The numbers at risk at the times of the grid are thus exact, unless a
+site's policy makes it pool small counts (`bins.py`). Within a gap the order is unknown,
+so a censored row counts as half at risk, as in a life table.
 
-The test takes the exact times, which stay at their site. It sends the observed less the
-expected events of each group, and their covariance.
+The log-rank test is stratified by site, so each site can use its exact times. For the
+test, a site sends the observed minus the expected events of each group, and their
+covariance.
 """
 
 from collections.abc import Iterator
@@ -24,14 +28,15 @@ from diamond.runtime.sums.risk_sets import sort_by_time
 
 
 def kaplan_meier(term: KaplanMeier, columns: Columns, tolerance: float) -> Sums:
-    """Builds `kaplan_meier`."""
+    """Builds the model, which needs one pass over the rows."""
     count = int(round(term.until / term.every, 9)) + 1
     times = [float(f"{k * term.every:.15g}") for k in range(count)]
     model = _Curves(times, find_groups(term.by, columns))
     return Sums(
         model.init,
         model.statistics,
-        # The exchange averages, which need not leave whole numbers.
+        # The sites' sums are combined as a scaled mean, whose rounding errors may leave
+        # a count slightly off a whole number.
         lambda params, totals: totals | {"counts": totals["counts"].round()},
         lambda before, after: True,
         max_passes=1,
@@ -57,7 +62,8 @@ class _Curves:
 
     def statistics(self, params: Arrays, rows: StudyRows) -> Arrays:
         members, counts = self.groups.mark(rows), np.zeros_like(params["counts"])
-        # 0.3 is on a grid of 0.1, also from a column of single precision.
+        # Even bins are the times of the grid, and odd bins are the gaps. The tolerance
+        # puts 0.3 on a grid of 0.1, even if it was stored in single precision.
         places = np.minimum(rows.y / self.times[1], len(self.times) - 0.5)
         bins = np.floor(places * (1 + 1e-7)) + np.ceil(places * (1 - 1e-7))
         for group, event in np.ndindex(counts.shape[:2]):
@@ -116,12 +122,17 @@ class _Curves:
 
 @np.errstate(divide="ignore", invalid="ignore")
 def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
-    """Returns a record for each time of the grid, until no row is left."""
+    """Returns a record for each time of the grid, until no row is left.
+
+    `counts` holds one group's censored rows and events in each bin. `slack` bounds how
+    many rows the pooling of small counts may have moved past any time.
+    """
     from scipy import special  # Only a table needs it.
 
     censored, events = counts
     at_risk = (censored + events)[::-1].cumsum()[::-1]
-    # Pooling alone can take the last rows away, and with them the curve to 0.
+    # Pooling may move the last rows to an earlier bin, which would drop the curve to 0.
+    # So the curve ends while more than `slack` rows are left.
     end = max(np.sum(at_risk - events > slack), 1) if slack else len(events)
     is_gap = np.arange(len(events)) % 2
     exposed = np.maximum(at_risk - is_gap * censored / 2, 1)
@@ -145,7 +156,11 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
 
 
 def _find_median(curve: Records, key: str) -> float | None:
-    """Returns when a curve falls to a half, or the middle of its stay at just that."""
+    """Returns the first time at which a curve is at most 0.5, or None if it never is.
+
+    If the curve stays at exactly 0.5 and then falls, the middle of that stay is
+    returned.
+    """
     points = [(row["time"], row[key]) for row in curve if row[key] is not None]
     reached = [time for time, value in points if value < 0.5 + 1e-9]
     passed = [time for time, value in points if value < 0.5 - 1e-9]
@@ -153,6 +168,7 @@ def _find_median(curve: Records, key: str) -> float | None:
 
 
 def _sum_log_rank(rows: StudyRows, members: Array) -> Arrays:
+    """Returns each group's observed minus expected events, and their covariance."""
     order, starts, ends = sort_by_time(rows)
     shares = np.array([each[order].cumsum()[ends - 1] / ends for each in members])
     ties = ends - starts

@@ -1,12 +1,13 @@
-"""`kmeans`: Lloyd's algorithm, from a start that is no one's row.
+"""`kmeans`: clusters rows by Lloyd's algorithm, without using a row as a start.
 
     center_k <- mean of the rows that are nearest to center_k
 
-The usual starts draw rows, which would leave their site. Here the first pass sums the
+The usual initializations take rows as the first centers, and those rows would have to
+leave their site, the holder of the data. Here the first pass over the rows finds the
 mean and spread of each column, and the centers start at random points around that mean.
-A center without rows moves next to that of the cluster with the largest squared error,
-and so splits it (Linde, Buzo and Gray, "An algorithm for vector quantizer design",
-1980).
+A center without rows moves next to the center of the cluster with the largest squared
+error, and so splits that cluster (Linde, Buzo and Gray, "An algorithm for vector
+quantizer design", 1980).
 
 A site sends `clusters * (features + 2) + features + 1` numbers a pass.
 """
@@ -22,12 +23,13 @@ from diamond.dsl.vocabulary.sums import KMeans
 from diamond.runtime.sums import moments
 from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, Rows, Sums
 
-# In standard deviations. Centers that start further out are often left without rows.
+# The first centers are scattered around the mean by this many standard deviations.
+# Centers that start further out are often left without rows.
 RADIUS = 0.3
 
 
 def kmeans(term: KMeans, columns: Columns, tolerance: float) -> Sums:
-    """Builds `kmeans`."""
+    """Builds the model, which is done when all centers have rows and stop moving."""
     shape = (term.clusters, len(columns.features))
 
     def init(seed: int) -> Arrays:

@@ -1,7 +1,8 @@
-"""The losses of the regressions, with two derivatives for each row.
+"""Computes each row's loss in a regression, with its first two derivatives.
 
-Scores are `[outputs, rows]`. K classes have K - 1 outputs, which `contrasts` expands to
-K logits. That removes the direction in which all logits grow alike and nothing changes.
+The derivatives are taken by the scores, which are the linear predictors and have the
+shape `[outputs, rows]`. K classes have K - 1 outputs, which `contrasts` expands to K
+logits. That removes the direction in which all logits grow alike and nothing changes.
 """
 
 from collections.abc import Iterable
@@ -11,7 +12,8 @@ import numpy as np
 
 from diamond.runtime.sums.moments import Array
 
-# A rate of e to this is beyond any count, and sums of it are still finite in fp32.
+# Log rates are capped here. Such a rate exceeds any real count, and sums of it are
+# still finite in fp32.
 MAX_LOG_RATE = 60.0
 
 
@@ -24,10 +26,11 @@ class Derivatives(NamedTuple):
 
 
 def make_contrasts(num_classes: int) -> Array:
-    """Returns `[classes, outputs]`, with orthonormal columns.
+    """Returns the orthonormal matrix `[classes, outputs]` that maps scores to logits.
 
-    Of two classes, the first has the logit 0. The logits of more add up to 0 (Helmert's
-    contrasts). Both are scikit-learn's conventions, so a penalty means the same.
+    With two classes, the first has the logit 0. With more, the logits add up to 0
+    (Helmert's contrasts). Both are scikit-learn's conventions, so a penalty means the
+    same.
     """
     if num_classes == 2:
         return np.array([[0.0], [1.0]])
@@ -38,13 +41,16 @@ def make_contrasts(num_classes: int) -> Array:
 
 
 def squared_error(scores: Array, y: Array) -> Derivatives:
-    """The derivatives are those of half the loss, as are those of the penalty."""
+    """Returns the squared residuals, with the derivatives of half of them.
+
+    The ridge penalty `l2 / 2 * |W|^2` is halved in the same way.
+    """
     residuals = scores - y
     return Derivatives(residuals[0] ** 2, residuals, [np.ones(len(y))])
 
 
 def poisson_deviance(scores: Array, y: Array) -> Derivatives:
-    """The loss is half the deviance of a count, whose mean is e to the score."""
+    """Returns half the deviance of each count, whose mean is `exp(score)`."""
     scores = np.minimum(scores, MAX_LOG_RATE)
     means = np.exp(scores)
     residuals = means - y
@@ -53,7 +59,7 @@ def poisson_deviance(scores: Array, y: Array) -> Derivatives:
 
 
 def cross_entropy(scores: Array, y: Array, contrasts: Array) -> Derivatives:
-    """The loss of a class index, in a form that overflows for no score."""
+    """Returns the cross-entropy of class indices, in a form that cannot overflow."""
     if len(contrasts) == 2:  # The same, with one exponential a row.
         signs = 1.0 - 2.0 * y
         errors = scores[0] * signs

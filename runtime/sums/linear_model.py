@@ -1,4 +1,20 @@
-"""A generalized linear model: its parameters, and what they mean for rows."""
+"""Defines what all regressions share: their parameters, scores and predictions.
+
+A row's *score* is its linear predictor. It is computed in coordinates that keep sums of
+products accurate:
+
+    design = basis @ [1, x - center]
+    scores = weights^T design + offset
+
+`center` is near the columns' means. `basis` is the identity unless columns are nearly
+collinear, and then it decorrelates, or *whitens*, them (`whitening.py`). The parameter
+`weights` holds the coefficients in these coordinates, and is not to be confused with
+the weights of the rows. `map_to_units` converts back to the table's own units.
+
+A model has one *output*, or score for each row, except that K classes have K - 1. The
+coefficients are reported in *sets*: one for each class if there are more than two or a
+`baseline` is named, and otherwise a single one.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
@@ -17,7 +33,7 @@ NO_OBJECTIVE = 1e300  # Any first value is lower.
 
 
 class Products(NamedTuple):
-    """The sums of the first pass about the means, for the columns in use."""
+    """The centered sums of products from the first pass, for the columns in use."""
 
     weight: float
     scatter: Array  # [columns, columns]
@@ -26,7 +42,12 @@ class Products(NamedTuple):
 
 
 class Guess(NamedTuple):
-    """A first step, from a model with the intercept `origin` and this `loss`."""
+    """The coefficients at which Newton's method starts.
+
+    They count as a step from a model that has only the intercept `origin` and whose
+    loss is `loss`. If the guess turns out to be worse, the solver moves back towards
+    that model.
+    """
 
     intercepts: Any
     slopes: Any
@@ -35,7 +56,7 @@ class Guess(NamedTuple):
 
 
 class LinearModel(ABC):
-    """Scores that are linear in the columns. A subclass has their likelihood."""
+    """A model whose scores are linear in the columns. Subclasses add a likelihood."""
 
     is_least_squares = False  # Then the residuals give the variance.
     has_baseline = False  # Then a shift of all scores changes nothing.
@@ -58,22 +79,25 @@ class LinearModel(ABC):
 
     @abstractmethod
     def find_row_gradients(self, params: Arrays, rows: StudyRows) -> Array:
-        """Returns `[weights, rows]`, before the rows' own weights."""
+        """Returns each row's unweighted gradient, as `[coefficients, rows]`."""
 
     @abstractmethod
     def survey(self, totals: Arrays) -> Arrays:
-        """Checks the sums at weights of zero, and returns what to keep of them."""
+        """Checks the first pass's sums, and returns parameters to keep from them.
+
+        All coefficients are zero in that pass.
+        """
 
     @abstractmethod
     def guess(self, totals: Arrays, products: Products) -> Guess:
-        """Returns a start, from the same sums."""
+        """Returns a start for Newton's method, from the sums of the first pass."""
 
     @abstractmethod
     def measure_fit(self, params: Arrays) -> dict[str, Any]:
         """Returns the statistics of a finished fit without `l2`."""
 
     def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
-        """Returns the parameters for those statistics, after a step to `loss`."""
+        """Returns the parameters that `measure_fit` reads, given the latest `loss`."""
         return {"deviance": 2 * loss, "num_rows": np.array(1.0 * self.columns.num_rows)}
 
     def explain_separation(self, names: str, totals: Arrays) -> str:
@@ -85,7 +109,7 @@ class LinearModel(ABC):
         yield from ()
 
     def convert_scores(self, scores: Any) -> Any:
-        """Returns the predictions for `[rows, outputs]`, in JAX."""
+        """Converts scores of shape `[rows, outputs]` to predictions, in JAX."""
         return scores[:, 0]
 
     def init(self, seed: int) -> Arrays:
@@ -102,7 +126,8 @@ class LinearModel(ABC):
             "descent": (),  # its fall, if it were linear in the step
             "num_steps": (),
             "is_done": (),
-            # The rest stay zero in a run that ended in format 2.
+            # A run that was stored in format 2 of the run directory lacks the remaining
+            # parameters, which are then zero.
             "basis": moments.count_pairs(size),  # a triangle, if columns are whitened
             "covariance": moments.count_pairs(size * outputs),  # that of the weights
             "off_center": size - 1,  # the means less the center, without an intercept
@@ -123,7 +148,7 @@ class LinearModel(ABC):
         return np.tril(moments.unpack_gram(params["basis"]))
 
     def make_design(self, params: Arrays, rows: Rows) -> tuple[Array, Array]:
-        """Returns `[1 + features, rows]`, and the scores as `[outputs, rows]`."""
+        """Returns the design, `[1 + features, rows]`, and scores, `[outputs, rows]`."""
         design = moments.augment(rows.x, params["center"])
         if is_whitened(params):
             design = self.get_basis(params) @ design
@@ -172,10 +197,10 @@ def get_offsets(rows: Rows) -> Array | None:
 
 
 def is_whitened(params: Arrays) -> Any:
-    """Returns whether the weights are those of mixes of the columns."""
+    """Returns whether the design is decorrelated by a basis other than the identity."""
     return params["basis"][0] != 0
 
 
 def count_coefficients(params: Arrays) -> int:
-    """Returns how many are estimated."""
+    """Returns the number of estimated coefficients, without the columns left out."""
     return int(np.count_nonzero(params["spread"]) * params["weights"].shape[1])

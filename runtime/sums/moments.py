@@ -1,8 +1,11 @@
-"""Means and scatter from sums, in a way that survives columns with a large mean.
+"""Computes means and covariances from sums, even for columns with a large mean.
 
 `sum(x^2) - n * mean^2` cancels if the mean is far larger than the spread. So rows are
 summed about a center, which starts at zero. If that turns out to be too far from the
-mean, the model moves it there and repeats the pass.
+mean, the model moves it there and repeats the pass over the rows. The *Gram matrix* is
+the weighted sum of the outer products of `[1, x - center]`, so its first row holds the
+total weight and the columns' sums. The *scatter matrix* is the covariance matrix times
+the total weight. Symmetric matrices are sent as their lower triangles.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,12 +19,13 @@ from diamond.runtime.data.dataset import EXAMPLE_WEIGHT
 from diamond.runtime.sums.contract import LOSS, Columns
 
 Array = NDArray[Any]
-# The share of a second moment that must be variance: at most three digits are lost.
+# Sums count as accurate if the variance is at least this share of the second moment.
+# The subtraction then loses at most three digits.
 MIN_VARIANCE_SHARE = 1e-3
 # A spread under this fraction of the mean is the rounding error of that mean.
 ROUNDING = 1e-13
 MAX_NAMED_COLUMNS = 8
-# A matrix of this side takes 200 MB.
+# A square matrix with this many rows takes 200 MB in fp64.
 MAX_UNKNOWNS = 5000
 
 
@@ -34,7 +38,7 @@ class Moments(NamedTuple):
 
 
 def find_moments(center: Array, weight: float, sums: Array, squares: Array) -> Moments:
-    """Converts the sums of `x - center`, and of its squares."""
+    """Returns the moments, from the weighted sums of `x - center` and its squares."""
     offset, second = sums / weight, squares / weight
     variance = np.maximum(second - offset**2, 0)
     varies = second > (ROUNDING * center) ** 2
@@ -43,7 +47,7 @@ def find_moments(center: Array, weight: float, sums: Array, squares: Array) -> M
 
 
 def split_gram(center: Array, gram: Array) -> tuple[Moments, Array]:
-    """Returns the moments and the scatter matrix, from the sums of `augment`'s rows."""
+    """Returns the moments and the scatter matrix that a Gram matrix implies."""
     weight, sums = gram[0, 0], gram[0, 1:]
     moments = find_moments(center, weight, sums, np.diag(gram)[1:])
     varies = moments.spread > 0
@@ -75,7 +79,7 @@ def pack_triangle(matrix: Array) -> Array:
 
 
 def count_pairs(side: int) -> int:
-    """Returns the length of such a triangle."""
+    """Returns the number of entries in the lower triangle of a square matrix."""
     return side * (side + 1) // 2
 
 
@@ -96,7 +100,7 @@ def solve(matrix: Array, right: Array) -> Array:
 
 
 def invert(matrix: Array, used: Array) -> Array:
-    """Inverts such a matrix in the rows and columns that are `used`. The rest is 0."""
+    """Inverts the `used` rows and columns of a semidefinite matrix. The rest is 0."""
     inverse, both = np.zeros_like(matrix), np.ix_(used, used)
     inverse[both] = solve(matrix[both], np.eye(used.sum()))
     return inverse
@@ -113,7 +117,10 @@ def check_unknowns(count: int) -> None:
 
 
 def get_units(columns: Columns) -> tuple[Array, Array]:
-    """Returns `shift` and `scale`, such that a column holds `shift + scale * x`."""
+    """Returns `shift` and `scale`, which undo the standardization of the features.
+
+    A feature `x` is `shift + scale * x` in the table's own units.
+    """
     ones = np.ones(len(columns.features))
     return np.array(columns.shifts or 0 * ones), np.array(columns.scales or ones)
 

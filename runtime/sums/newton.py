@@ -1,15 +1,17 @@
-"""Fits a regression by Newton's method on sums of two derivatives.
+"""Fits a regression by Newton's method, from the summed gradient and Hessian.
 
     minimize  sum_i w_i * loss_i(offset_i + b + x_i W)  +  l2 / 2 * |W|^2
 
-The first pass sums the moments of the columns, which give the least-squares solution,
-or for `logistic` that of linear discriminant analysis. Each further pass yields a
-Newton step. For `linear` that is iterative refinement, which restores the digits that
-the normal equations lose. A step that raises the objective is shortened, at the cost of
-a pass.
+Here w_i is the weight of row i, b the intercept and W the coefficients, which the code
+calls `weights` (`linear_model.py`). The first pass over the rows sums the moments of
+the columns. They give a start: the least-squares solution, or for `logistic` that of
+linear discriminant analysis. That pass is repeated if the columns must first be
+centered or decorrelated. Each further pass yields a Newton step. For `linear` that is
+iterative refinement, which restores the digits that the normal equations lose. A step
+that raises the objective is shortened, at the cost of a pass.
 
-A site sends the gradient and the Hessian's triangles: about `features^2 / 2` numbers a
-pass for each pair of outputs.
+Each site, or holder of data, sends the gradient and the lower triangles of the
+Hessian's blocks: about `features^2 / 2` numbers a pass for each pair of outputs.
 """
 
 from dataclasses import dataclass
@@ -25,7 +27,11 @@ from diamond.runtime.sums.moments import Array
 
 @dataclass(frozen=True)
 class Newton:
-    """The `update` of a regression."""
+    """The solver that turns the totals of a pass into a regression's next parameters.
+
+    With `refines_errors`, it converges further than `tolerance` asks, so that the
+    standard errors are accurate too. That may cost one more pass.
+    """
 
     model: LinearModel
     tolerance: float
@@ -49,7 +55,7 @@ class Newton:
         return self._take_step(params, totals, objective)
 
     def _start(self, params: Arrays, totals: Arrays) -> Arrays:
-        """Solves from the sums at weights of zero, or prepares to repeat them."""
+        """Takes the first step from the sums at zero, or has the pass repeated."""
         model, center = self.model, params["center"]
         gram = moments.unpack_gram(totals["hessian"][0]) / model.curvature
         total, gradient = gram[0, 0], totals["gradient"]
@@ -74,7 +80,11 @@ class Newton:
         return params | record_step(params, step, guess.loss, descent)
 
     def _choose_columns(self, center: Array, gram: Array) -> Arrays:
-        """Returns their center, and unless that is too far off, also their spread."""
+        """Returns the columns' center and spread, with spread 0 for those left out.
+
+        Constant columns and reference levels are left out. If the sums were taken too
+        far from the mean to be accurate, only a better center is returned.
+        """
         model = self.model
         (mean, spread, is_accurate), _ = moments.split_gram(center, gram)
         if not model.has_intercept:
@@ -94,7 +104,11 @@ class Newton:
     def _improve_basis(
         self, params: Arrays, scatter: Array, total: float
     ) -> Array | None:
-        """Returns a basis to repeat the pass in, if its sums lack the digits."""
+        """Returns a basis that decorrelates the columns, or None if none is needed.
+
+        The sums of nearly collinear columns have lost digits, so the pass is repeated
+        in the new basis. Exactly collinear columns raise `FitError`.
+        """
         model, used = self.model, np.flatnonzero(params["spread"][1:])
 
         def refuse(is_collinear: Array) -> None:
@@ -119,6 +133,7 @@ class Newton:
         return basis
 
     def _take_step(self, params: Arrays, totals: Arrays, objective: Array) -> Arrays:
+        """Takes a Newton step, stores the covariance, and tests for convergence."""
         model, weights, spread = self.model, params["weights"], get_scales(params)
         size, outputs = weights.shape
         used = np.repeat(spread > 0, outputs)
@@ -151,9 +166,10 @@ class Newton:
             loss = totals[LOSS] - descent / 2
             # The covariance is that before the step, so it errs by the step's length.
             bound *= 1e-4 if self.refines_errors and not model.l2 else 1
-            # Newton's method squares the error, with the factor of the last two steps.
+            # Convergence is quadratic, and the last two steps estimate its constant. So
+            # the next step would have about the length `length^3 / before^2`.
             is_done |= length**2 <= bound and length**3 <= bound * before**2
-        # Steps shrink at least by a constant factor, so the next one is this small.
+        # If steps keep shrinking by the last factor, the next is within the bound.
         is_done |= length**2 <= bound * max(before, length)
         after = params | record_step(params, step, objective, descent)
         after |= model.assess(after, totals, loss)
@@ -166,7 +182,10 @@ class Newton:
     def explain_separation(
         self, params: Arrays, totals: Arrays, change: Array
     ) -> FitError:
-        """Names the columns in a change of the weights that never stops paying."""
+        """Returns the error for a `change` along which the loss falls forever.
+
+        The message names the columns whose coefficients diverge.
+        """
         model, basis = self.model, self.model.get_basis(params)
         direction = basis.T @ change.reshape(params["step"].shape)
         # The Hessian's first row sums each column, weighted by the rows' curvature.
@@ -179,7 +198,7 @@ class Newton:
 
 
 def get_scales(params: Arrays) -> Array:
-    """Returns the spread of each row of the design, as `[1 + features, 1]`."""
+    """Returns the spread of each feature of the design, as `[1 + features, 1]`."""
     spread = params["spread"][:, None]
     return np.sign(spread) if is_whitened(params) else spread
 
@@ -198,7 +217,12 @@ def record_step(
 
 
 def shorten_step(params: Arrays, rise: Array) -> Arrays:
-    """Goes back along the last step, to the minimum of a parabola."""
+    """Shortens the last step, after which the objective has grown by `rise`.
+
+    A parabola is fitted to the objective at both ends of the step and to its slope at
+    the start. The step is cut to the parabola's minimum, but keeps between a tenth and
+    a half of its length.
+    """
     step, descent = params["step"], params["descent"]
     keep = np.clip(descent / (2 * (rise + descent)), 0.1, 0.5)
     weights = params["weights"] - (1 - keep) * step
@@ -206,11 +230,14 @@ def shorten_step(params: Arrays, rise: Array) -> Arrays:
 
 
 def _find_magnitude(objective: Array, totals: Arrays) -> Any:
-    """Returns the scale of its rounding. A loss near 0 may come from large counts."""
+    """Returns the size to which the objective's rounding error is proportional.
+
+    A loss near 0 may be the difference of large terms, if the counts are large.
+    """
     return abs(objective) + 1e-3 * totals.get("events", 0.0)
 
 
 def unpack_hessian(totals: Arrays) -> Array:
-    """Returns `[1 + features, outputs, 1 + features, outputs]`."""
+    """Returns the full Hessian, as `[1 + features, outputs, 1 + features, outputs]`."""
     blocks = moments.unpack_gram(totals["hessian"])  # for each pair of outputs
     return moments.unpack_gram(blocks.transpose(1, 2, 0)).transpose(0, 2, 1, 3)

@@ -1,9 +1,13 @@
 """Runs learning by sums on the engines of gradient descent.
 
-The compiled step is that of synchronous data parallelism, on a task whose "batch" is
-each device's sums and whose "gradient" is that batch. So the all-reduce, its plan and
-its certificate, checkpoints and rounds are the ordinary ones. `Passes.step` surrounds
-it with the work of the host: the pass before, and the model's update after.
+A *pass* sums a model's statistics over the rows of all sites, the holders of the data.
+To add up the devices' sums, it reuses the compiled step of synchronous data
+parallelism. A device's "batch" is its vector of sums, and the "loss" is the dot product
+of that vector with a parameter, so the "gradient" is the vector itself. Averaging
+gradients thus adds up sums, and checkpoints, the checks of the compiled communication,
+and runs between sites all work as they do for a neural network. `Passes.step` surrounds
+the compiled step with the work of the host: summing over the rows before it, and
+updating the model after it.
 """
 
 import dataclasses
@@ -33,7 +37,8 @@ from diamond.runtime.sums.contract import (
 )
 from diamond.runtime.sums.rows import add_up, join_blocks, list_blocks, make_rows
 
-# Beside the model's parameters: where the all-reduce leaves its result, and `done`.
+# The state has two entries beside the model's parameters: the vector in which the
+# all-reduce leaves the totals, and whether the model is done.
 TOTALS, IS_DONE = "diamond_totals", "diamond_is_done"
 CHUNK_VALUES = 2**16  # With a temporary or two, a chunk fits in the L2 cache.
 StepFn = Callable[[State, Batch], tuple[State, Any]]
@@ -41,12 +46,15 @@ StepFn = Callable[[State, Batch], tuple[State, Any]]
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class PassDataset(SiteDataset):
-    """Sites whose batch has a row for each device: its index, and room for its sums."""
+    """The sites' data as the compiled step sees it, with one row for each device.
+
+    That row holds the device's index, `shard`, and room for its `sums`.
+    """
 
     shape: tuple[int, int] = (1, 0)
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
-        """Returns the same for every step. `Passes.step` fills in the sums."""
+        """Returns the same batch for every step. `Passes.step` fills in the sums."""
         shards = np.arange(self.shape[0], dtype=np.int32)[rows]
         return {"shard": shards, "sums": np.zeros((len(shards), self.shape[1]))}
 
@@ -63,18 +71,18 @@ class Passes:
 
     Args:
         sums: The model.
-        columns: What it was made for.
-        data: The opened data. Devices without a site of their own share it.
+        columns: The description of the data that the model was built for.
+        data: The opened data. If a site has several devices, they divide its rows.
         num_devices: The size of the mesh.
-        seed: For the initial parameters.
-        takes_views: Whether the bits of the sums do not depend on the memory order of
-            the rows, which then need no copy.
+        seed: The seed of the initial parameters.
+        takes_views: Whether the model may get views of the data instead of copies. Its
+            sums must then be the same, bit for bit, in either memory order.
 
     Attributes:
         shapes: The shape of each statistic.
         row_shapes: The shapes of a batch of rows.
         data: The dataset of the compiled step.
-        task: Its task.
+        task: The stand-in for a model, loss and optimizer that the step trains.
 
     Raises:
         ValueError: If the model's functions do not keep the contract.
@@ -120,10 +128,11 @@ class Passes:
         """Takes one step, of which `all_reduce` is the compiled part.
 
         Args:
-            state: The training state, which is donated.
+            state: The training state, whose buffers the step may overwrite.
             batch: This process's rows of `PassDataset.batch_at`.
-            all_reduce: Takes a step of the task.
-            gather: Makes all processes fail and end together.
+            all_reduce: The compiled training step, which adds up the devices' sums.
+            gather: Calls a function in every process and collects the results, so that
+                all processes fail or finish together.
 
         Returns:
             The next state, and the mean loss of all sites' rows before the update.
@@ -137,7 +146,7 @@ class Passes:
 
         def run_pass() -> None:
             for row, shard in enumerate(batch["shard"].tolist()):
-                # The exchange divides by the number of devices.
+                # The all-reduce takes a mean, which this factor turns into a sum.
                 sums[row] = num_devices * self._sum_shard(before, shard)
 
         def update() -> bool:
@@ -169,6 +178,8 @@ class Passes:
         return {k: np.array(params[k]).astype(x.dtype) for k, x in self._start.items()}
 
     def _sum_shard(self, params: Arrays, shard: int) -> Any:
+        """Returns one device's sums as a vector that ends with its rows' weight."""
+
         def summarize(rows: StudyRows) -> Any:
             rows.min_rows = self.min_rows
             sums = self.sums.statistics(params, rows)
@@ -200,6 +211,7 @@ class Passes:
             yield name, values.reshape(shape)
 
     def _make_task(self, size: int) -> Task:
+        """Returns a task whose step leaves the mean of the batch's sums in `TOTALS`."""
         sums, start = self.sums, self._start
 
         def init(key: jax.Array) -> dict[str, jax.Array]:

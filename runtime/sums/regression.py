@@ -1,4 +1,10 @@
-"""`linear`, `logistic` and `poisson`: a family, a solver, and the passes around it."""
+"""Puts together the regressions `linear`, `logistic` and `poisson`.
+
+A family (`families.py`) supplies the sums over the rows, and Newton's method
+(`newton.py`) updates the coefficients from them. A logistic regression may add Firth's
+correction, or start from a sample of many rows. Robust errors and the AUROC add a
+closing pass over the rows (`closing.py`).
+"""
 
 from functools import partial
 
@@ -12,7 +18,8 @@ from diamond.runtime.sums.contract import Arrays, Columns, FitError, Sums
 from diamond.runtime.sums.linear_model import NO_OBJECTIVE
 from diamond.runtime.sums.newton import Newton
 
-# A sample's solution is no closer than this to that of all rows anyway.
+# The fit to a sample stops at this tolerance, since its sampling error is larger
+# anyway.
 ROUGH_TOLERANCE = 1e-3
 MAX_ROUGH_PASSES = 15
 _LEFT = "rough_passes_left"
@@ -23,7 +30,8 @@ def regression(
 ) -> Sums:
     """Builds `linear`, `logistic` or `poisson`."""
     model = families.FAMILIES[type(term)](term, columns)
-    # A run of format 2 ends at the pass at which its release would have.
+    # A run that was stored in format 2 of the run directory must end at the same pass
+    # as under the release that began it.
     solver = Newton(model, tolerance, refines_errors=not format_2.is_active())
     sums = solve_model(solver)._replace(measure=model.measure)
     if isinstance(term, Logistic):
@@ -37,7 +45,7 @@ def regression(
 
 
 def solve_model(solver: Newton) -> Sums:
-    """Returns the passes and the results of a solver's model."""
+    """Returns the `Sums` that fit a solver's model and tabulate its results."""
     model = solver.model
     return Sums(
         model.init,
@@ -53,11 +61,11 @@ def solve_model(solver: Newton) -> Sums:
 
 
 def _start_from_sample(sums: Sums, rough: Sums) -> Sums:
-    """Returns `sums`, with passes over a sample first, which `rough` solves loosely.
+    """Returns the model `sums`, preceded by passes of `rough` over a sample of rows.
 
     Newton's method needs five to ten passes from afar, and two or three from close by.
     A sample only supplies the start, so the result is still that of all rows. If the
-    sample misleads, the model starts anew.
+    sample misleads, the fit starts anew on all rows.
     """
 
     def update(params: Arrays, totals: Arrays) -> Arrays:

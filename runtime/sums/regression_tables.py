@@ -1,4 +1,8 @@
-"""The tables of a regression: coefficients, fit, covariance, and notes on them."""
+"""Makes the tables of a fitted regression: coefficients, fit, covariance and notes.
+
+A table is a list of records, each a dict from the names of its cells to their values.
+The tables are computed from the stored parameters alone, without the data.
+"""
 
 import math
 from collections.abc import Iterator
@@ -20,7 +24,7 @@ MAX_COVARIANCE_SIDE = 300  # Its table has the square of this in records.
 
 
 def tabulate(model: LinearModel, params: Arrays) -> Records:
-    """Returns a record for each class and column."""
+    """Returns the table of coefficients, with a record for each class and column."""
     freedom = math.inf
     if model.is_least_squares:
         freedom = max(float(params["num_rows"]) - count_coefficients(params), 0)
@@ -41,7 +45,11 @@ def tabulate(model: LinearModel, params: Arrays) -> Records:
 
 
 def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
-    """Returns those of the further tables that the parameters determine."""
+    """Returns the tables of notes, reference levels, fit and covariance, by name.
+
+    An unfinished fit has only the first two. The covariance is also left out if it is
+    very large, or if the fit has no standard errors.
+    """
     tables = {"notes": [{"note": note} for note in _iter_notes(model, params)]}
     means = params["center"] + params["off_center"]
     tables["references"] = [
@@ -65,7 +73,10 @@ def tabulate_more(model: LinearModel, params: Arrays) -> dict[str, Records]:
 
 
 def _has_errors(model: LinearModel, params: Arrays) -> bool:
-    """Until their pass, the errors that are stored are not the robust ones."""
+    """Returns whether the stored standard errors are of the kind that was asked for.
+
+    Robust errors replace the classical ones only in a last pass (`closing.py`).
+    """
     return model.term.errors == "classical" or bool(params["is_closed"])
 
 
@@ -107,7 +118,8 @@ def _iter_notes(model: LinearModel, params: Arrays) -> Iterator[str]:
         if 0 < params["clusters"] <= max(FEW_CLUSTERS, count_coefficients(params)):
             yield f"With {params['clusters']:.0f} clusters, the errors are unreliable."
     yield from model.iter_notes(params)
-    # How much a standardized column counts in a mix that has unit variance.
+    # A large gain means that decorrelating had to magnify a tiny difference between
+    # this column and a combination of the others.
     gains = np.abs(model.get_basis(params)).max(0) * params["spread"]
     if is_whitened(params) and gains.max() > 1000:
         names = moments.name_columns(np.array(model.columns.features)[gains[1:] > 1000])

@@ -1,8 +1,10 @@
-"""Cox's partial likelihood of one site, with Efron's treatment of ties.
+"""Computes Cox's partial likelihood of one site's rows, with Efron's method for ties.
 
-With the latest time first, the rows at risk at any time are the first ones, so sums
-over them are running totals. For the k-th of d tied events, counted from 0, the tied
-rows are at risk by the share 1 - k / d. Each has their mean weight, as in R's `coxph`.
+A site is one holder of data, and forms one stratum. When its rows are sorted with the
+latest time first, the rows at risk at any time are the first ones, so sums over them
+are running totals. For the k-th of d tied events, counted from 0, the tied rows are at
+risk by the share 1 - k / d. Each tied event gets the mean weight of the d events, as in
+R's `coxph`.
 """
 
 import itertools
@@ -29,7 +31,8 @@ class RiskSets(NamedTuple):
 
 def sort_by_time(rows: StudyRows) -> RiskSets:
     """Finds the risk sets of a site, without its rows of weight 0."""
-    # Times are not negative, so they sort as their bits, and the sign's place is free.
+    # One integer key sorts by time and then by event. Floats that are not negative sort
+    # like their bits, and shifting out the sign makes room for the event.
     keys = ~(rows.y.view(np.uint64) << 1 | (rows.roles[EVENT] == 0))
     order = np.argsort(keys)
     if not rows.weights.all():
@@ -42,7 +45,7 @@ def sort_by_time(rows: StudyRows) -> RiskSets:
 
 
 def _iter_blocks(sets: RiskSets) -> Iterator[RiskSets]:
-    """Cuts the rows between times."""
+    """Cuts the sorted rows into blocks of about `BLOCK_ROWS`, keeping ties together."""
     cuts = np.searchsorted(sets.ends, np.arange(0, len(sets.order), BLOCK_ROWS))
     for first, last in itertools.pairwise(sorted({*cuts, len(sets.ends)})):
         base = sets.ends[first - 1] if first else 0
@@ -51,15 +54,17 @@ def _iter_blocks(sets: RiskSets) -> Iterator[RiskSets]:
 
 
 class PartialLikelihood:
-    """The negative logarithm of a site's likelihood, with its derivatives.
+    """The negative log partial likelihood of a site's rows, with its derivatives.
 
-    Scores and derivatives are those of the features `basis @ x`.
+    The coefficients apply to the features `basis @ x`. A row's score is its linear
+    predictor, and its risk is `exp(score)`. With `by_row`, enough is kept for
+    `find_row_gradients`.
 
     Attributes:
-        loss: Its value.
+        loss: The negative log partial likelihood.
         gradient: `[features]`.
         hessian: `[features, features]`.
-        overflows: Whether a score was too large, so that these are wrong.
+        overflows: Whether a score was too large, which makes the results wrong.
     """
 
     def __init__(
@@ -70,7 +75,8 @@ class PartialLikelihood:
         self.gradient, self.hessian = np.zeros(size), np.zeros((size, size))
         self._shape, self._by_row = rows.x.shape, by_row
         self._blocks: list[tuple[Array, Array, Array, Array]] = []
-        # Of the blocks so far: the risks, times the products of 1 and the features.
+        # This sums the weighted risk times the outer product of `[1, features]` over
+        # the blocks so far, whose rows are at risk at all times of the next blocks.
         self._at_risk = np.zeros((1 + size, 1 + size))
         if not len(sets.order):
             return
@@ -78,7 +84,8 @@ class PartialLikelihood:
         table = np.empty((len(rows.x), size + 2))
         table[:, 0], table[:, 1] = rows.weights, rows.roles.get(OFFSET, 0)
         table[:, 2:] = rows.x
-        # A shift changes nothing. By a median, it makes a constant column exactly 0.
+        # Shifting a column does not change the likelihood. Shifting by a median makes a
+        # constant column exactly 0.
         center = np.median(table[sets.order[:: 1 + len(sets.order) // 100], 1:], 0)
         for block in _iter_blocks(sets):
             values = table.take(block.order, 0).T.copy()
@@ -92,6 +99,7 @@ class PartialLikelihood:
     def _add_block(
         self, block: RiskSets, design: Array, scores: Array, weights: Array
     ) -> None:
+        """Adds the terms of a block's events to the loss and its derivatives."""
         order, starts, ends = block
         ties = ends - starts
         firsts, time = np.cumsum(ties) - ties, np.repeat(np.arange(len(ties)), ties)
@@ -121,7 +129,8 @@ class PartialLikelihood:
 
         self.loss += counts @ np.log(totals[0]) - weights[events] @ scores[events]
         self.gradient += (means @ counts - observed @ weights[events])[1:]
-        # Summed by row and not by time, the products need no matrix for each time.
+        # The second moments are summed over rows, weighted by each row's cumulative
+        # hazard. Summing over times would need a matrix for each time.
         products = (weighted * cumulative) @ design.T + hazards.sum() * self._at_risk
         self.hessian += (products - (means * counts) @ means.T)[1:, 1:]
         self._at_risk += weighted @ design.T
@@ -131,10 +140,14 @@ class PartialLikelihood:
             self._blocks.append((order, slopes, risks, means @ hazards))
 
     def find_row_gradients(self) -> Array:
-        """Returns `[features, rows]`: minus the score residuals, or 0 unless asked."""
+        """Returns each row's gradient, which is minus its score residual.
+
+        The shape is `[features, rows]`. Without `by_row`, all values are 0.
+        """
         gradients, earlier = np.zeros(self._shape), np.zeros(len(self._at_risk))
         for order, slopes, risks, hazards in reversed(self._blocks):
-            # Its rows were also at risk at all the times of the following blocks.
+            # A block's rows were also at risk at the earlier times of the following
+            # blocks.
             exposed = risks * earlier[0] - np.outer(earlier, risks[0])
             gradients[order] = (slopes + exposed)[1:].T
             earlier += hazards

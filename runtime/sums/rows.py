@@ -1,4 +1,9 @@
-"""Cuts a site's training rows into the chunks of a pass, and adds up their sums."""
+"""Cuts a site's training rows into chunks, and adds up a model's sums over them.
+
+A site is one holder of data. A *chunk* is the rows that the model's `statistics` gets
+in one call, and a *block* is a series of chunks that one thread works through. The
+blocks' sums are added in a fixed order, so the total is reproducible.
+"""
 
 import functools
 import math
@@ -35,11 +40,11 @@ def add_up(
 ) -> Any:
     """Returns the sum of `function` over the chunks of some of a site's `blocks`.
 
-    It is 0 without rows, and does not depend on the number of threads. If `is_rough`,
-    it may be estimated from the start of each block.
+    The sum is 0 without rows, and does not depend on the number of threads. If
+    `is_rough`, it may be estimated from the start of each block.
     """
     survey = data.fingerprint.preprocessing.get("survey")
-    # A table's reader has divided the weights by their mean.
+    # A table's reader has divided the weights by their mean, which `unit` undoes.
     unit = (survey.total_weight / survey.num_train if survey else 0.0) or 1.0
     num_rows = data.num_examples or 0
     share = count_sampled_rows(num_rows) / num_rows if is_rough else 1.0
@@ -61,7 +66,11 @@ def add_up(
 def list_blocks(
     data: Any, size: int, part: int, num_parts: int, *, as_views: bool = False
 ) -> list[Block]:
-    """Returns a device's part of a site's training rows, in chunks of `size`."""
+    """Returns the blocks of one device, which has one of `num_parts` of a site's rows.
+
+    A chunk has at most `size` rows. With `as_views`, consecutive rows of arrays in
+    memory are not copied.
+    """
     if hasattr(data, "iter_chunks"):  # Importing its class would require pyarrow.
         counts = list(enumerate(data.train_counts.tolist()))[part::num_parts]
         return [Block(n, data.iter_chunks(index, size)) for index, n in counts if n]
@@ -119,7 +128,7 @@ def make_rows(
 
 @functools.cache
 def _start_threads() -> ThreadPoolExecutor:
-    """One pool serves all passes, since Arrow keeps memory for each new thread."""
+    """Returns the one pool of all passes, since Arrow keeps memory for each thread."""
     has_affinity = hasattr(os, "sched_getaffinity")
     count = len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count() or 1
     return ThreadPoolExecutor(min(count, MAX_THREADS), "diamond-pass")
