@@ -1,1 +1,17 @@
-"""PyTorch models as graphs of ATen operators, which JAX runs without PyTorch."""
+"""Turns PyTorch models into graphs of operators, which JAX runs without PyTorch.
+
+ATen is PyTorch's library of tensor operators, such as `add` and `convolution`. A model
+is converted in these steps:
+
+1. `tracing.py` records the model's code as a graph of ATen operators, once for training
+   and once for evaluation. Meanwhile, `torch_guards.py` watches for code whose effect
+   the graph would lose. Only these two modules import PyTorch.
+2. `graph_file.py` can store the graphs as JSON, and validates them when they are read.
+3. `module.py` wraps the graphs and the weights in a Flax NNX module, which Diamond
+   trains like any other.
+4. When that module is called, `interpreter.py` runs the graph, with one JAX function
+   from `operators/` for each node. JAX differentiates and compiles the result.
+
+Start with `graph.py`, which defines the data structures, and then read
+`interpreter.py`.
+"""

@@ -1,4 +1,10 @@
-"""A model as data: the names of its tensors, and graphs of operators that read them."""
+"""Defines a PyTorch model as plain data: its named tensors, and graphs that read them.
+
+A `Graph` is a list of `Node`s in the order of execution. Each node calls one of
+PyTorch's operators, and refers to earlier values by `Ref`s. A `GraphModel` has one
+graph for training and one for evaluation, since dropout and batch normalization differ
+between the two. The values of the weights are kept elsewhere.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,10 +14,12 @@ import jax
 import jax.numpy as jnp
 from numpy.typing import NDArray
 
-# All floats of a graph have the run's precision, and its widest integers are JAX's.
+# A graph does not fix the width of its floats: `float` stands for the precision of the
+# run. Likewise, `int` stands for PyTorch's int64 and becomes JAX's default integer.
 DTYPES = ("float", "int", "int32", "int16", "int8", "uint8", "bool", "complex")
 KINDS = ("parameter", "frozen", "buffer", "constant")
-# The names of a weight's dims. Further dims are like the second.
+# A weight's role gives the names of its dims, by which it is sharded and adapted.
+# Further dims, such as those of a convolution's kernel, repeat the second name.
 ROLES = {
     "": ("outputs", "inputs"),  # only for a bare matrix, such as an LSTM's
     "matrix": ("outputs", "inputs"),
@@ -22,7 +30,11 @@ ROLES = {
 
 @dataclass(frozen=True, slots=True)
 class Ref:
-    """Names a `node`, `input` or `constant` by its index, or a `tensor` by its name."""
+    """A reference to a value that a node may read.
+
+    Its `kind` is `node` for an earlier node's result, `input` or `constant`, and then
+    its `key` is an index. For the kind `tensor`, the key is a name in the `state_dict`.
+    """
 
     kind: str
     key: Any
@@ -32,10 +44,12 @@ class Node(NamedTuple):
     """One call of an operator.
 
     Attributes:
-        op: Such as `add.Tensor`.
-        args: Numbers, words, `Ref`s and lists of these. A `dtype` is one of `DTYPES`.
-        batch_dim: The dim of its first result that grows with the batch, if any.
-        place: The user's line, for messages. It is not stored.
+        op: The operator's name and overload in PyTorch, such as `add.Tensor`.
+        args: The arguments by name: numbers, strings, `Ref`s and lists of these. A
+            `dtype` is one of `DTYPES`.
+        batch_dim: The dim of the first result that grows with the batch, if any.
+        place: The line of the user's code that made the call, for error messages. It is
+            not stored in files.
     """
 
     op: str
@@ -45,7 +59,7 @@ class Node(NamedTuple):
 
 
 class Input(NamedTuple):
-    """An argument of a graph. A size of None is that of the batch, which is free."""
+    """The type and shape of a graph's argument. A size of None is any batch size."""
 
     dtype: str
     shape: tuple[int | None, ...]
@@ -57,7 +71,11 @@ class Input(NamedTuple):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Graph:
-    """A function of inputs and tensors. `updates` are the buffers' next values."""
+    """A function of its inputs and of the model's tensors, as a list of operator calls.
+
+    `updates` maps the name of each buffer that a call changes, such as a running mean,
+    to its next value.
+    """
 
     inputs: Sequence[Input]
     constants: Sequence[NDArray[Any]]
@@ -66,7 +84,7 @@ class Graph:
     updates: Mapping[str, Ref]
 
     def accepts(self, arrays: Sequence[Any]) -> bool:
-        """Whether arrays have the types and the shapes of the inputs."""
+        """Returns whether arrays fit the inputs, with one batch size for all."""
         pairs = list(zip(self.inputs, map(describe_array, arrays), strict=False))
         free = [given.shape[:1] for own, given in pairs if own.shape[:1] == (None,)]
         return len(arrays) == len(self.inputs) and all(
@@ -78,14 +96,17 @@ class Graph:
 
 
 class TensorSpec(NamedTuple):
-    """An entry of PyTorch's `state_dict`.
+    """The description of one entry of PyTorch's `state_dict`.
 
     Attributes:
-        shape: As in PyTorch.
-        kind: One of `KINDS`. A call may update a `buffer`.
-        role: One of `ROLES`, for a layer's `weight`.
-        aliases: The other names of a tied tensor.
-        value: The initial integers or booleans. Floats are in a file of weights.
+        shape: The shape, in PyTorch's layout.
+        kind: One of `KINDS`. A `parameter` is trained and a `frozen` one is not. A call
+            may update a `buffer`. A `constant` holds integers or booleans that never
+            change.
+        role: For a layer's `weight`, the key in `ROLES` that names its dims.
+        aliases: The other names of a tensor that several layers share.
+        value: The initial value of a tensor of integers or booleans. It is None for
+            floats, whose values are kept with the weights.
     """
 
     shape: tuple[int, ...]
@@ -97,7 +118,7 @@ class TensorSpec(NamedTuple):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class GraphModel:
-    """A model without its weights. Its `graphs` are those of `train` and `eval`."""
+    """A model without its weights, whose `graphs` have the keys `train` and `eval`."""
 
     name: str
     tensors: Mapping[str, TensorSpec]
@@ -120,7 +141,7 @@ class GraphModel:
 
 
 def describe_array(array: Any) -> Input:
-    """Returns the input that takes just such arrays."""
+    """Returns the `Input` that accepts exactly this array's type and shape."""
     dtype = jnp.result_type(array)
     name = "float" if jnp.issubdtype(dtype, jnp.floating) else dtype.name
     is_wide = name == "int32" or name not in DTYPES

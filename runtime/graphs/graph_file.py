@@ -1,4 +1,10 @@
-"""Writes a `GraphModel` as JSON, and reads one that may come from anybody."""
+"""Writes a `GraphModel` as JSON, and reads it back without trusting the file.
+
+A graph may come from a download or from another machine. So the file holds no code, and
+the reader checks it before anything runs: operators must be in the table of
+`operators/`, a node may read only values that exist before it, and names, lists and
+shapes must stay within limits.
+"""
 
 import base64
 import json
@@ -45,6 +51,7 @@ def format_model(model: GraphModel) -> bytes:
 
 
 def _encode(value: Any) -> Any:
+    """Converts references, arrays and non-finite floats to forms that JSON allows."""
     match value:
         case Ref():
             return {value.kind: value.key}
@@ -72,7 +79,8 @@ def parse_model(data: bytes) -> GraphModel:
         _require(version == FORMAT, f"it has format {version}: upgrade diamondc")
         entries = top["tensors"].items()
         tensors = {_read_name(name): _read_tensor(**x) for name, x in entries}
-        # An export would write an alias over the tensor of that name.
+        # Aliases must be unique too, or an export would write one over the tensor of
+        # the same name.
         names = [*tensors, *(name for x in tensors.values() for name in x.aliases)]
         _limit(names, MAX_TENSORS, "tensors")
         _require(len(set(names)) == len(names), "two tensors have the same name")
@@ -98,6 +106,7 @@ def _read_tensor(shape: Any, kind: Any, role: Any, aliases: Any, value: Any) -> 
 def _read_graph(
     tensors: Any, inputs: Any, constants: Any, nodes: Any, outputs: Any, updates: Any
 ) -> Graph:
+    """Builds a graph from its JSON fields, and checks every operator and reference."""
     known = {Ref("tensor", name) for name in tensors}
     for kind, values in (("input", inputs), ("constant", constants)):
         _limit(values, MAX_NODES, kind + "s")

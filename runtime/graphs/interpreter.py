@@ -1,4 +1,14 @@
-"""Runs a graph in JAX, one row of the operator table after the other."""
+"""Runs the graph of a PyTorch model in JAX, node by node.
+
+Each node names an operator, whose *row* in the table of `operators/` is a JAX function.
+The loop over the nodes runs only while JAX traces, so the compiled program has no
+interpreter in it. Around each call, the interpreter chooses the precision, supplies
+random numbers, and applies LoRA adapters.
+
+A batch may be split over devices. `axes` names the axes of the device mesh over which
+batch statistics are then *pooled*, or averaged, so that batch normalization sees the
+examples of all those devices.
+"""
 
 import functools
 import math
@@ -18,14 +28,15 @@ MAX_RANK = 16
 
 
 class LowRank(NamedTuple):
-    """A weight with an adapter, which stands for `weight + b a`."""
+    """A weight with a LoRA adapter, which stands for `weight + b @ a`."""
 
     weight: jax.Array
     a: jax.Array
     b: jax.Array
 
 
-# Checks, plans and compilation share one trace. Under it, no row allocates anything.
+# `jit` caches the trace, so shape checks, planning and compilation share one. While JAX
+# traces, operators allocate no arrays, however large their results are.
 @functools.partial(jax.jit, static_argnames=("graph", "axes"), inline=True)
 def run_graph(
     graph: Graph,
@@ -58,7 +69,10 @@ def run_graph(
 
 
 class _Frame:
-    """The values of one call."""
+    """The values that one run of a graph has computed so far.
+
+    `pooled` holds the results that are already averaged over the devices.
+    """
 
     def __init__(
         self, graph: Graph, inputs: Any, tensors: Any, key: Any, axes: tuple[str, ...]
@@ -68,7 +82,8 @@ class _Frame:
         self._key, self._axes = key, axes
         self._values = {"input": inputs, "tensor": tensors, "node": []}
         self._values["constant"] = [jnp.asarray(x) for x in graph.constants]
-        # What depends on a rounded array, unlike the angles of positions.
+        # These values depend on a weight that was rounded to bf16. Only their products
+        # run in bf16, so that others, such as rotary angles, keep their precision.
         self._learned = {
             Ref("tensor", name)
             for name, x in tensors.items()
@@ -77,7 +92,10 @@ class _Frame:
         self.pooled: set[Ref] = set()
 
     def read(self, value: Any, dtype: Any = None) -> Any:
-        """Returns what an argument stands for, with floats as `dtype` or the widest."""
+        """Resolves an argument to its value, and casts floats to `dtype`.
+
+        Without `dtype`, floats are fp32, or fp64 if an input or a tensor is.
+        """
         if isinstance(value, Ref):
             value = self._values[value.kind][value.key]
         if isinstance(value, LowRank):
@@ -94,7 +112,8 @@ class _Frame:
         name, ref = node.op.partition(".")[0], Ref("node", index)
         if not self._learned.isdisjoint(iter_refs(node.args)):
             self._learned.add(ref)
-        # As under PyTorch's autocast, only products take bf16.
+        # As under PyTorch's autocast, only matrix products, convolutions and attention
+        # run in bf16.
         dtype = jnp.bfloat16 if name in PRODUCTS and ref in self._learned else None
         args = {
             key: self.read(x, None if key == "attn_mask" else dtype)
@@ -111,7 +130,8 @@ class _Frame:
         if "draw" in wanted:
             args["draw"] = self._make_draw(index, node.batch_dim)
         if "axes" in wanted:
-            # Instance norm is a batch norm with the examples among its channels.
+            # PyTorch writes instance norm as a batch norm with the examples among its
+            # channels. Those statistics belong to single examples, and are not pooled.
             is_pooled = node.batch_dim not in (None, 1)
             args["axes"] = self._axes if is_pooled else ()
             self.pooled |= {ref} if is_pooled else set()
@@ -129,6 +149,12 @@ class _Frame:
         self._values["node"].append(result)
 
     def _make_draw(self, index: int, batch_dim: int | None) -> Callable[..., Any]:
+        """Returns the function by which the node at `index` draws random numbers.
+
+        Diamond's keys give each example, along the first dim, its own numbers, however
+        the batch is split over devices. So the batch dim is drawn first and then moved
+        into place. A draw without a batch dim is the same for all examples.
+        """
         key = None
 
         def draw(sample: Callable[..., Any], shape: Sequence[int]) -> Any:

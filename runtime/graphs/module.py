@@ -1,4 +1,8 @@
-"""The NNX module that holds a graph's tensors, under their names in PyTorch."""
+"""Wraps a PyTorch model's graphs and tensors in a Flax NNX module.
+
+The module has the same tree of layers as the original, so its parameters keep their
+PyTorch names. The layers only hold tensors, and the graph does all the computing.
+"""
 
 import functools
 from collections.abc import Mapping, Sequence
@@ -21,9 +25,10 @@ class GraphModule(PoolsVariables):
     """A PyTorch model as an NNX module, with parameters such as `layer1/0/bn1/weight`.
 
     Args:
-        model: What it computes.
-        rngs: Seeds its dropout.
-        weights: Its floats by their dotted names. Without them, it starts from zeros.
+        model: The graphs, and the description of the tensors.
+        rngs: The source of keys for dropout and other random draws.
+        weights: The values of the float tensors by their dotted names. Without them,
+            those tensors start as zeros.
     """
 
     def __init__(
@@ -68,7 +73,8 @@ class GraphModule(PoolsVariables):
             if spec.role and isinstance(adapter, WeightAdapter):
                 value = LowRank(value, adapter.a[...], adapter.scale * adapter.b[...])
             tensors[name] = value
-        # An evaluation changes nothing, so that it works inside any transformation.
+        # An evaluation neither advances the key nor updates buffers. NNX would refuse
+        # such changes inside a JAX transformation that does not own the module.
         key = self.graph_rngs.key[...] if self.deterministic else self.graph_rngs()
         outputs, updates = run_graph(graph, inputs, tensors, key, self.pooled_axes)
         for name, value in () if self.deterministic else updates.items():
@@ -83,6 +89,7 @@ def _attach(layer: nnx.Module, part: str, value: Any, name: str) -> None:
 
 
 def _make_variable(spec: TensorSpec, value: Any) -> nnx.Variable[Any]:
+    """Returns the NNX variable of a tensor, with the names of a parameter's dims."""
     if spec.kind == "buffer":
         return nnx.BatchStat(value)
     dims: tuple[str, ...] = ROLES[spec.role] if spec.role or value.ndim == 2 else ()

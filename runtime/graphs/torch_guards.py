@@ -1,4 +1,13 @@
-"""Keeps what `torch.export` would drop in silence, or refuses it."""
+"""Guards against PyTorch code whose effect `torch.export` would silently lose.
+
+An exported graph records only the forward computation, and JAX derives the gradients
+from that. A model that changes its gradients by other means would thus train
+differently without any error. Where possible, the guards rewrite such code: `no_grad`
+and `.data` become `detach`, and an assignment to a buffer becomes a write in place.
+They refuse backward hooks, custom `autograd.Function`s, and writes in place that
+autograd does not see. They warn of random numbers from outside PyTorch, which become
+constants.
+"""
 
 import contextlib
 import random
@@ -26,7 +35,11 @@ def list_tensors(module: Any) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
-    """Watches the user's code while the `originals` of `list_tensors` are traced."""
+    """Applies the guards while the body traces a call of `module`.
+
+    `originals` is the result of `list_tensors` from before the trace, during which
+    `torch.export` replaces the module's tensors with stand-ins.
+    """
     for name, part in (*module.named_modules(), *module.named_parameters()):
         if part._backward_hooks or getattr(part, "_backward_pre_hooks", None):
             raise ValueError(f"`{name}` has a backward hook, which no graph can hold")
@@ -40,7 +53,8 @@ def guard_forward(module: Any, originals: dict[str, Any]) -> Iterator[None]:
         mock.patch(_DETECT_CAUSAL, lambda mask, is_causal, size: bool(is_causal)),
     ):
         yield
-    # Only a write in place reaches the graph, and not `self.mean = ...`.
+    # The graph records a write in place, but not an assignment such as `self.mean =
+    # ...`. So copy each assigned value into the old buffer.
     after = _list_buffers(module)
     assigned = {k: x.clone() for k, x in after.items() if x is not buffers.get(k)}
     for name, value in assigned.items():
@@ -60,6 +74,7 @@ def _list_buffers(module: Any) -> dict[str, Any]:
 
 
 def _read_generators() -> Any:
+    """Returns the states of Python's and NumPy's global random generators."""
     state: Any = np.random.get_state()
     return random.getstate(), state[1].tobytes(), state[2:]
 
@@ -72,7 +87,11 @@ def _refuse_function(cls: type, *args: Any, **kwargs: Any) -> None:
 
 
 class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
-    """Spells `no_grad` and `.data` as `detach`, the one form that reaches the graph."""
+    """Intercepts PyTorch's calls, so that the graph has the gradients of the code.
+
+    `detach` is the only way of stopping a gradient that a graph records, so `no_grad`
+    and `.data` are rewritten to it.
+    """
 
     def __init__(self, traced: dict[int, Any]) -> None:
         self._traced = traced
@@ -83,7 +102,8 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         self, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         name, kwargs = getattr(function, "__name__", ""), kwargs or {}
-        # A list or a closure still holds an original, which would become a constant.
+        # A list or a closure may still hold an original tensor, which would become a
+        # constant of the graph. Its stand-in takes its place.
         if any(id(x) in self._traced for x in tree_leaves((args, kwargs))):
             args, kwargs = tree_map(
                 lambda x: self._traced.get(id(x), x), (args, kwargs)
@@ -98,7 +118,8 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
             raise ValueError("no graph can hold a backward hook")
         if name == "detach_":
             raise ValueError("a graph loses `detach_()`: write `x = x.detach()`")
-        # LayerDrop branches on a draw even where its rate is 0.
+        # LayerDrop skips a layer if `torch.rand([]) < rate`, and a graph cannot hold
+        # such a branch. At a rate of 0, the answer is known.
         is_draw = name in ("lt", "__lt__") and args[0] is self._last_draw
         if is_draw and isinstance(args[1], int | float) and args[1] <= 0:
             return False
@@ -112,7 +133,7 @@ class _Gradients(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         return result
 
     def _check_write(self, name: str, x: Any, is_in_place: bool) -> None:
-        """Refuses a write that PyTorch's gradient passes over, unlike a graph's."""
+        """Refuses a write in place that autograd ignores but a graph would not."""
         x = torch.func.debug_unwrap(x)  # Under `vmap`, it has no storage.
         if x.requires_grad:
             self._learned.add(x.untyped_storage())

@@ -1,4 +1,15 @@
-"""Turns PyTorch code into a `Graph`, by way of `torch.export`. Needs the extra."""
+"""Turns PyTorch code into a `Graph`, by way of `torch.export`.
+
+This module needs PyTorch, which is an optional dependency. `trace` takes three steps:
+
+1. `torch.export` runs the code on stand-in tensors whose batch size is a symbol. The
+   batch size is *free* if the code does not depend on it, and the graph then serves any
+   batch. Otherwise the graph accepts only the size that it was traced for.
+2. PyTorch decomposes the operators that the table in `operators/` lacks into simpler
+   ones.
+3. `_convert` copies the result into a `Graph`, and refuses operators that are still
+   unknown, with the line of the user's code that called them.
+"""
 
 import contextlib
 import io
@@ -29,7 +40,7 @@ _BATCH_SIZES = (*range(2, 20), 32, 64, 100, 128, 256, 512, 1024)
 def trace_model(
     module: Any, function: Callable[..., Sequence[Any]], inputs: Sequence[Input]
 ) -> GraphModel:
-    """Traces `function` for training and for evaluation, as `trace` does."""
+    """Returns a model with two graphs of `function`, for training and evaluation."""
     modes = ("train", "eval")
     graphs = {mode: trace(module, function, inputs, mode == "train") for mode in modes}
     return GraphModel(type(module).__name__, describe_tensors(module), graphs)
@@ -58,12 +69,13 @@ def describe_tensors(module: Any) -> dict[str, TensorSpec]:
 
 
 def read_weights(module: Any) -> dict[str, NDArray[Any]]:
-    """Returns copies of the floats that `describe_tensors` names, at least in fp32."""
+    """Returns copies of a module's float tensors by name, in at least fp32."""
     tensors, specs = list_tensors(module), describe_tensors(module)
     return {k: _to_numpy(tensors[k]) for k, x in specs.items() if x.value is None}
 
 
 def _find_role(layer: Any) -> str:
+    """Returns the key in `ROLES` that describes the layout of a layer's weight."""
     nn = torch.nn
     if isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d):
         return "matrix"
@@ -88,17 +100,19 @@ def trace(
     """Traces `function(*tensors) -> tensors`, which may use `module` in any way.
 
     Args:
-        module: Its layers train in the modes that they are in. It is left unchanged.
+        module: The module that owns the tensors. It is left unchanged.
         function: The code to trace.
-        inputs: With sizes. The first is that of the batch, and is free if it can be.
-        is_training: False traces with all layers in evaluation mode.
+        inputs: The type and the full shape of each argument. The first size is the
+            batch's, which the graph leaves free if it can.
+        is_training: If true, each layer is traced in the mode that it is in. If false,
+            all layers are traced in evaluation mode.
 
     Raises:
-        ValueError: If the code fails, or does what no graph can.
+        ValueError: If the code fails, or does something that a graph cannot record.
     """
     batch = next((x.shape[0] for x in inputs if x.shape), None) or 1
     with _trace_quietly(module, is_training):
-        # PyTorch takes a size of 1 for a constant.
+        # PyTorch treats a size of 1 as a constant, so trace with at least 2.
         program = _export(module, function, inputs, batch, max(batch, 2))
         if batch == 1 and not _is_batch_free(program):
             program = _export(module, function, inputs, batch, 1)
@@ -119,6 +133,7 @@ def trace(
 
 @contextlib.contextmanager
 def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
+    """Sets the mode, hides PyTorch's logs, and turns its errors into short ones."""
     modes = {layer: layer.training for layer in module.modules()}
     level = logging.root.manager.disable
     logging.disable(logging.ERROR)  # A failure would print the graph so far, twice.
@@ -155,6 +170,7 @@ def _trace_quietly(module: Any, is_training: bool) -> Iterator[None]:
 def _export(
     module: Any, function: Any, inputs: Sequence[Input], batch: int, size: int
 ) -> Any:
+    """Exports `function`, with `size` in place of each leading dim of size `batch`."""
     originals = list_tensors(module)
 
     class Call(torch.nn.Module):  # type: ignore[misc]
@@ -183,10 +199,12 @@ def _export(
 
 
 def _is_batch_free(program: Any) -> bool:
+    """Returns whether an exported program holds for all of `_BATCH_SIZES`."""
     sizes = program.batch_sizes
     if not sizes or not all(map(_is_symbolic, sizes)):
         return False
-    # The graph itself does not record a branch on the size.
+    # A branch on the size leaves no trace in the graph, only a condition that PyTorch
+    # calls a guard.
     guards = {guard.expr for guard in sizes[0].node.shape_env.guards}
     return all(
         guard.xreplace(dict.fromkeys(guard.free_symbols, size))
@@ -202,6 +220,11 @@ def _is_symbolic(size: Any) -> bool:
 def _convert(
     program: Any, module: Any, inputs: Sequence[Input], fixed_batch: int | None
 ) -> Graph:
+    """Copies an exported program into a `Graph`.
+
+    `fixed_batch` is the batch size if the graph holds only for that, and otherwise
+    None.
+    """
     specs, signature = describe_tensors(module), program.graph_signature
     names = {f"model.{x}": k for k, spec in specs.items() for x in (k, *spec.aliases)}
     refs = {name: Ref("input", i) for i, name in enumerate(signature.user_inputs)}
@@ -232,6 +255,10 @@ def _convert(
 
 
 def _read_constant(constant: Any, module: Any) -> Any:
+    """Returns a constant's value, unless it is a view of a trained parameter.
+
+    Such a view would keep its first values while the parameter is trained.
+    """
     for name, x in module.named_parameters():
         if x.requires_grad and x.untyped_storage() is constant.untyped_storage():
             raise ValueError(f"a view of `{name}` is kept: take it in each call")
@@ -239,12 +266,15 @@ def _read_constant(constant: Any, module: Any) -> Any:
 
 
 def _name_operator(target: Any) -> str:
+    """Returns an operator's name in the table. Arithmetic on sizes is `size_*`."""
     if isinstance(target, torch._ops.OperatorBase):
         return str(target).removeprefix("aten.")
     return "getitem" if target.__name__ == "getitem" else f"size_{target.__name__}"
 
 
 def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> Node:
+    """Converts one call, with all of its arguments named and its defaults filled in."""
+
     def convert(value: Any) -> Any:
         if isinstance(value, list | tuple):
             return [convert(x) for x in value]
@@ -288,6 +318,10 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
 
 
 def _find_batch_dim(node: Any, fixed_batch: int | None) -> int | None:
+    """Returns the dim of a node's first result that grows with the batch, if any.
+
+    With a fixed batch size, this is a guess: the first dim that the size divides.
+    """
     value = node.meta.get("val")
     first = value[0] if isinstance(value, list | tuple) and value else value
     sizes = list(enumerate(getattr(first, "shape", ())))

@@ -1,4 +1,10 @@
-"""ATen's operators in JAX. Importing the package fills the table."""
+"""Implements PyTorch's tensor operators, known as ATen, in JAX.
+
+Each operator is one function, or *row*, in the table of `table.py`. Start there, for
+the conventions that all rows follow. The other modules each hold one kind of operator,
+and importing this package enters them all in the table. A row must match PyTorch's
+gradients as well as its values.
+"""
 
 from diamond.runtime.graphs.operators import convolutions as convolutions
 from diamond.runtime.graphs.operators import draws as draws

@@ -1,8 +1,15 @@
-"""Convolutions. They move the channels last, and XLA cancels the moves in between.
+"""Implements PyTorch's convolutions, with faster forms for CPUs.
 
-On a CPU, some of XLA's kernels are slow. There, a weight's gradient is a product of
-patches, and so is a convolution of few pixels. A depthwise one is a sum of shifted
-slices. Accelerators get XLA's own convolution.
+PyTorch puts the channels first. Each convolution here moves them last and back again,
+and XLA cancels those moves between consecutive layers.
+
+Accelerators use XLA's own convolution. On a CPU, some of XLA's kernels are slow, so
+three cases are rewritten. A *tap* is one position in the kernel, and a *patch* holds
+the inputs under the kernel for one output pixel.
+
+- The gradient of a weight is a matrix product of the patches and the output's gradient.
+- A convolution over few pixels is a matrix product of the patches and the weight.
+- A depthwise convolution is a sum of shifted slices of the input, one for each tap.
 """
 
 from collections import namedtuple
@@ -21,7 +28,8 @@ from diamond.runtime.graphs.operators.table import row
 
 _MAX_PATCHES = 1024  # at a time, so that they stay in the cache
 _RUNS = lax.GatherDimensionNumbers((1,), (), (0,))
-# `spread` is the dilation of the input.
+# `dilation` spaces out the kernel. `spread` spaces out the input, which is how a
+# transposed convolution is computed.
 _Window = namedtuple("_Window", "stride pads spread dilation groups")
 
 
@@ -71,7 +79,10 @@ def _pad(window: _Window, x: Array) -> Array:
 
 
 def _convolve_shifts(window: _Window, x: Array, weight: Array) -> Array:
-    """Convolves all channels together, or each alone, by a slice for each tap."""
+    """Convolves by taking one shifted slice of the input for each tap of the kernel.
+
+    The convolution must have a single group, or be depthwise.
+    """
     padded, parts = _pad(window, x), {}
     for tap in np.ndindex(weight.shape[2:]):
         dims = zip(tap, weight.shape[2:], window.dilation, window.stride, strict=True)
@@ -84,7 +95,11 @@ def _convolve_shifts(window: _Window, x: Array, weight: Array) -> Array:
 
 
 def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
-    """Multiplies patches, as XLA's weight gradient crawls with groups or in a loop."""
+    """Returns the gradients of a convolution's input and weight, on a CPU.
+
+    XLA's own gradient of the weight is very slow with groups or inside a loop. Here it
+    is a sum of matrix products, each over at most `_MAX_PATCHES` patches.
+    """
     dx, _ = jax.vjp(partial(_convolve, window), *saved)[1](dy)
     # The barriers keep XLA from fusing copies into loops that it cannot vectorize.
     x, dy = lax.optimization_barrier((_pad(window, saved[0]), dy))

@@ -1,4 +1,9 @@
-"""Dropout and other random draws. They have PyTorch's distributions, not its bits."""
+"""Implements dropout and PyTorch's other random operators.
+
+The numbers have the same distributions as in PyTorch, but come from JAX's generator, so
+the same seed gives other values. The interpreter supplies the argument `draw`, which
+holds the random key (see `table.py`).
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -25,6 +30,7 @@ def drop_out(x: Array, p: float, train: bool | None, draw: Draw) -> tuple[Array,
 
 
 def _sample(law: Any, draw: Draw, dtype: Any, size: Sizes = (), x: Any = 0.0) -> Any:
+    """Draws from the distribution `law`, by default in the shape and type of `x`."""
     return draw(partial(law, dtype=dtype or jnp.result_type(x)), size or jnp.shape(x))
 
 

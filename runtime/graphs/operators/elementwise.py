@@ -1,4 +1,9 @@
-"""Operators on single elements, with PyTorch's promotion and its gradients at kinks."""
+"""Implements PyTorch's elementwise operators, and arithmetic on the sizes of tensors.
+
+JAX's functions of the same names differ from PyTorch's in two ways, and the functions
+here follow PyTorch in both: the type of a result whose operands have different types,
+and the gradient at a kink, such as that of `abs` at 0.
+"""
 
 import math
 import operator
@@ -24,7 +29,11 @@ def cast(x: Any, dtype: Any = None) -> Array:
 
 
 def promote(*operands: Any) -> list[Array]:
-    """Casts to one type. In a kind, tensors outrank 0-dim ones, and those numbers."""
+    """Casts operands to one type, by PyTorch's rules of type promotion.
+
+    The highest kind decides, in the order bool, integer, float, complex. Within that
+    kind, tensors with dims outrank 0-dim tensors, which outrank Python's numbers.
+    """
 
     def rank(x: Any) -> tuple[int, int]:
         kind = {"b": 0, "i": 1, "u": 1, "c": 3}.get(jnp.result_type(x).kind, 2)
@@ -60,7 +69,8 @@ def _divide(x: Any, other: Any, rounding_mode: str | None = None) -> Any:
 
 @row("clamp")
 def _clamp(x: Array, min: Any, max: Any) -> Array:
-    # As from PyTorch 2.14, `x` has no gradient at a number, and half of it at a tensor.
+    # Where `x` equals a bound, it gets no gradient if the bound is a number, and half
+    # of the gradient if the bound is a tensor, as in PyTorch from 2.14 on.
     for bound, limit in ((min, jnp.maximum), (max, jnp.minimum)):
         if bound is not None:
             x, edge = promote(x, bound)
@@ -91,8 +101,10 @@ def _scale_other(function: Row, x: Any, other: Any, alpha: float) -> Any:
 
 
 def _compute_size(function: Row, x: float, other: float | None = None) -> Any:
+    """Applies Python's arithmetic to sizes, which are known while JAX traces."""
     sizes = (x,) if other is None else (x, other)
-    # Python would repeat a list, or square an integer, until memory runs out.
+    # A graph file is not trusted. Without this check, it could have Python repeat a
+    # list, or square an integer, until memory runs out.
     if not all(isinstance(n, int | float) and abs(n) <= 2**63 for n in sizes):
         raise ValueError("`x` and `other` must be numbers of at most 64 bits")
     return function(*sizes)
@@ -131,7 +143,8 @@ OPERATORS |= {
     "hardtanh": lambda x, min_val, max_val: _clamp(x, min_val, max_val).astype(x.dtype),
     "complex": lambda real, imag: real + 1j * imag,
     "polar": lambda abs, angle: abs * jnp.exp(1j * angle),
-    # Decomposed, these get other gradients at their kinks, or NaN for a large `x`.
+    # PyTorch could decompose these into other operators, but they would then have other
+    # gradients at their kinks, or give NaN for a large `x`.
     "hardsigmoid": lambda x: _clamp(x + 3, 0, 6) / 6,
     "hardswish": lambda x: x * _clamp(x + 3, 0, 6) / 6,
     "celu": lambda x, alpha: _elu(x, alpha, 1, 1 / alpha),

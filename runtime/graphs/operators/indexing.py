@@ -1,7 +1,9 @@
-"""Operators that read and write at indices.
+"""Implements PyTorch's operators that read and write at indices.
 
-A compiled program cannot raise, so an index out of range gives NaN, or the lowest
-signed integer: in the element that it reads, or in all of the tensor that it writes.
+PyTorch raises an error for an index out of range, which a compiled program cannot do.
+To keep such a fault visible, the result is NaN instead, or the lowest value of a signed
+integer type. A read spoils only the element that it returns, and a write spoils the
+whole tensor.
 """
 
 from typing import Any
@@ -16,18 +18,24 @@ _STRICT: dict[str, Any] = {"mode": "fill", "wrap_negative_indices": False}
 
 
 def _along(x: Array, dim: int, index: Any) -> tuple[Any, ...]:
+    """Returns the subscript that applies `index` to the dim `dim` of `x`."""
     if isinstance(index, int) and not -x.shape[dim] <= index < x.shape[dim]:
         raise ValueError(f"`index` is {index}, in a dim of size {x.shape[dim]}")
     return (slice(None),) * range(x.ndim)[dim] + (index,)
 
 
 def _coordinates(dim: int, index: Array) -> tuple[Array, ...]:
+    """Returns the subscript of `gather` and `scatter`, with `index` along `dim`."""
     grid = list(jnp.indices(index.shape or (1,), sparse=True))
     grid[dim] = jnp.atleast_1d(index)
     return tuple(grid)
 
 
 def _spoil_unless(valid: Array, x: Array) -> Array:
+    """Returns `x` if `valid`, and otherwise NaN or the lowest signed integer.
+
+    Booleans and unsigned integers have no such value, and stay as they are.
+    """
     if x.dtype.kind in "biu":
         return jnp.where(valid, x, jnp.iinfo(x).min) if x.dtype.kind == "i" else x
     return x * jnp.where(valid, 1, jnp.nan)
@@ -106,7 +114,8 @@ def _scatter(
         neutral = {"add": 0, "mul": 1, "max": ends[0], "min": ends[1]}[method]
         x = x.at[at].set(cast(neutral, x.dtype))
     if reduce == "prod":
-        # JAX has no gradient for repeated indices, so each factor gets its own layer.
+        # JAX cannot differentiate a product at repeated indices. So each factor is
+        # written to its own copy of an array of ones, and the copies are multiplied.
         layer = jnp.indices(index.shape, sparse=True)[dim]
         factors = jnp.ones((index.shape[dim], *x.shape), x.dtype)
         x = x * factors.at[layer, *at].set(src).prod(0, x.dtype)

@@ -1,4 +1,10 @@
-"""Layer, group and batch normalization."""
+"""Implements PyTorch's layer, group and batch normalization.
+
+As in PyTorch, each operator returns the mean and the reciprocal standard deviation
+after its output. Batch normalization also returns the new running mean and variance. It
+averages its statistics over the devices along the mesh axes `axes`, so it normalizes by
+the examples of all of them.
+"""
 
 import jax.numpy as jnp
 from jax import Array, lax
@@ -10,7 +16,10 @@ Arrays = tuple[Array, ...]
 
 
 def _compute_moments(x: Array, dims: Sizes, axes: tuple[str, ...] = ()) -> Arrays:
-    """Returns mean and variance in two passes, which a large mean does not spoil."""
+    """Returns the mean and the variance over `dims`, and over the mesh axes `axes`.
+
+    The mean is subtracted before squaring, so that a large mean costs no precision.
+    """
     mean = lax.pmean(x.mean(dims, keepdims=True), axes)
     return mean, lax.pmean(jnp.square(x - mean).mean(dims, keepdims=True), axes)
 

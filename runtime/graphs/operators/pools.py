@@ -1,4 +1,9 @@
-"""Pooling, and the two ways of resizing that PyTorch does not decompose."""
+"""Implements PyTorch's pooling, and nearest and bilinear resizing of images.
+
+Most functions here describe the windows of a pool by a table for each spatial dim, of
+shape `[windows, kernel]`, that lists the input positions in each window. Positions
+outside the input stand for padding.
+"""
 
 import math
 from functools import partial
@@ -13,12 +18,16 @@ from diamond.runtime.graphs.operators.table import row
 
 
 def expand_settings(rank: int, *settings: Sizes) -> list[Sizes]:
-    """Returns each setting with an integer for each dim. One may stand for all."""
+    """Expands settings such as the stride to one integer for each of `rank` dims."""
     return [[int(n) for n in np.broadcast_to(x, rank)] for x in settings]
 
 
 def _slide(x: Array, rank: int, ceil_mode: bool, *settings: Sizes) -> tuple[Any, Any]:
-    """Returns each dim's positions, `[windows, kernel]`, and their `reduce_window`."""
+    """Returns the positions in a pool's windows, and a function that reduces them.
+
+    `settings` are the kernel size, stride, padding and dilation. The function takes an
+    initial value and a way to combine two values, and ignores the dilation.
+    """
     kernel, stride, _, _ = lists = expand_settings(rank, *settings)
     windows, ones, pads = [], [1] * (x.ndim - rank), [(0, 0)] * (x.ndim - rank)
     for size, width, step, pad, gap in zip(x.shape[-rank:], *lists, strict=True):
@@ -32,7 +41,10 @@ def _slide(x: Array, rank: int, ceil_mode: bool, *settings: Sizes) -> tuple[Any,
 
 
 def _adapt(size: int, count: int) -> Array:
-    """Returns the positions in `count` windows that cover `size`, padded with it."""
+    """Returns the positions in the `count` windows of an adaptive pool over `size`.
+
+    The windows differ in length, so shorter ones are padded with the position `size`.
+    """
     edges = lax.iota(int, count + 1)[:, None] * size
     width = (size - math.gcd(size, count) - 1) // count + 2
     positions = edges[:-1] // count + lax.iota(int, width)

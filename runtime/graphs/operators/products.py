@@ -1,4 +1,8 @@
-"""Matrix products, attention, embeddings, recurrent layers and their activations."""
+"""Implements matrix products, attention, embeddings and recurrent layers.
+
+The activations `gelu`, `silu` and `softmax` are here too. All take the arguments of
+PyTorch's operators, as `table.py` describes.
+"""
 
 from functools import partial
 from typing import Any
@@ -88,7 +92,10 @@ def _embed_bags(
     include_last_offset: bool,
     padding_idx: int,
 ) -> tuple[Array]:
-    """Omits the results that only PyTorch's own gradient reads."""
+    """Returns the sum, mean or maximum of each bag of embeddings.
+
+    PyTorch's operator has further results, which only its own backward pass reads.
+    """
     rows = _embed(weight, indices, padding_idx, scale_grad_by_freq, sparse)
     rows *= 1 if per_sample_weights is None else per_sample_weights[:, None]
     at, count = jnp.arange(len(indices)), len(offsets) - include_last_offset
@@ -106,6 +113,7 @@ def _embed_bags(
 
 
 def _step(kind: str, weights: Any, state: list[Array], x: Array) -> tuple[Any, Array]:
+    """Advances a recurrent cell by one time step, given its projected input `x`."""
     h = apply_linear(state[0], *weights[:2])
     if kind == "lstm":
         enter, keep, new, show = jnp.split(x + h, 4, -1)
@@ -135,7 +143,10 @@ def _recur(
     batch_first: bool,
     draw: Draw,
 ) -> tuple[Array, ...]:
-    """Scans over time, so that a program does not grow with the sequence."""
+    """Runs an LSTM, GRU or plain RNN, and returns its outputs and final states.
+
+    Time is a `lax.scan`, so that the compiled program does not grow with the sequence.
+    """
     time, ways = 1 if batch_first else 0, 2 if bidirectional else 1
     count, ends = len(params) // num_layers // ways, []
     for layer in range(num_layers):

@@ -1,4 +1,4 @@
-"""Reductions, scans, sorting, distances and Fourier transforms."""
+"""Implements PyTorch's reductions, scans, sorting, distances and Fourier transforms."""
 
 from functools import partial
 from typing import Any
@@ -27,13 +27,16 @@ def _scan(function: Row, x: Array, dim: int, dtype: Any) -> Any:
 
 
 def _pick(find: Row, x: Array, dim: int, keepdim: bool) -> tuple[Array, Array]:
-    # The first of tied elements gets the whole gradient, which `amax` shares out.
+    """Returns the maxima or minima along `dim`, and their indices."""
+    # As in PyTorch's `max(dim)`, the first of tied elements gets the whole gradient.
+    # `amax` would share it out.
     index = _reduce(find, x, dim, keepdim)
     x = jnp.take_along_axis(x, find(x, dim, keepdims=True), dim) if x.ndim else x
     return x.reshape(index.shape), index
 
 
 def _root(x: Array, degree: float) -> Array:
+    """Returns a root of `x` whose gradient at 0 is 0, and not infinite."""
     return jnp.where(x == 0, 0, jnp.where(x == 0, 1, x) ** (1 / degree))
 
 
@@ -44,6 +47,7 @@ def _any(x: Array, dim: Any = None, keepdim: bool = False) -> Array:
 
 
 def _spread(kind: str, x: Array, dim: Any, correction: Any, keepdim: bool) -> Any:
+    """Returns the variance or standard deviation, with the mean if `kind` has it."""
     ddof = 1 if correction is None else correction
     y = _reduce(partial(jnp.var, ddof=ddof), x, dim, keepdim)
     y = _root(y, 2) if "std" in kind else y

@@ -1,4 +1,8 @@
-"""Operators that create, convert, reshape, join and pad tensors."""
+"""Implements PyTorch's operators that create, convert, reshape, join and pad tensors.
+
+JAX's arrays have no strides and are never uninitialized. So a view is an ordinary
+value, and `empty` returns zeros.
+"""
 
 import math
 from functools import partial
@@ -38,6 +42,7 @@ def _pad(x: Array, pad: list[int], value: float) -> Array:
 
 
 def _pad_from_inside(reflects: bool, x: Array, padding: list[int]) -> Array:
+    """Pads the last dims by reflecting the tensor, or by repeating its edges."""
     for d, (low, high) in enumerate(zip(padding[::2], padding[1::2], strict=True), 1):
         last = x.shape[-d] - 1
         if reflects and max(low, high) > last:

@@ -1,12 +1,15 @@
-"""The closed table of operators that a graph may name.
+"""Holds the table of all operators that the graph of a PyTorch model may call.
 
-A row is a JAX function with the arguments of its ATen schema, by name. ATen's `self`
-and `input` are `x`, and arguments about devices and memory are left out. A `dtype`
-arrives as JAX's. Rows see a single type of floats, except that `PRODUCTS` may get bf16.
-Two more arguments come from the interpreter, for rows that name them:
+A *row* of the table is a JAX function that implements one operator of ATen, PyTorch's
+tensor library. It takes the arguments of the operator's ATen signature, by name. ATen's
+`self` and `input` are called `x`, and arguments about devices and memory are left out.
+A `dtype` arrives as a JAX type. All floats arrive in one type, except that the
+operators in `PRODUCTS` may get bf16.
 
-    draw    `draw(sample, shape)` calls `sample(key, shape)` with keys of the examples
-    axes    the mesh axes over which batch statistics are pooled
+The interpreter supplies two more arguments to the rows that name them:
+
+    draw    `draw(sample, shape)` returns `sample(key, shape)` for a fresh random key
+    axes    the axes of the device mesh over which batch statistics are averaged
 """
 
 import functools
@@ -17,8 +20,8 @@ from typing import Any, TypeVar
 Row = Callable[..., Any]
 R = TypeVar("R", bound=Row)
 
-# By `name.overload`, or by `name` for all other overloads. An operator that has a row
-# is not decomposed into others.
+# A key is `name.overload`, or a bare `name` that serves all other overloads. When a
+# model is traced, an operator that has a row is not decomposed into others.
 OPERATORS: dict[str, Row] = {}
 SUPPLIED = ("draw", "axes")
 PRODUCTS = frozenset(
@@ -48,7 +51,7 @@ def find_row(name: str) -> Row | None:
 
 
 def find_call_problem(op: str, names: Iterable[str]) -> str | None:
-    """Says what the table lacks for a call with these arguments, if anything."""
+    """Returns why the table cannot serve a call with these arguments, or None."""
     if (function := find_row(op)) is None:
         return f"the operator `{op}` is not supported"
     for name in names:
