@@ -1,8 +1,9 @@
 """Finds the words that may stand at the cursor, for completion and for hover.
 
 The statement under the cursor seldom parses, and the parser's recovery drops it from
-the tree. So the place is read from the tokens before the cursor. Only the names that
-the rest of the file defines come from the tree.
+the tree. So the context, such as the open block and the setting being written, is read
+from the tokens before the cursor. Only the names that the rest of the file defines come
+from the tree.
 """
 
 import re
@@ -26,9 +27,9 @@ from diamond.runtime.editor.document import Document
 from diamond.runtime.editor.words import Word
 
 FORMS = {form.word: form for form in (*BLOCKS, SITE_BLOCK)}
-# The tokens that hold no words, also in their malformed kinds.
+# Nothing is completed inside these kinds of token, or inside their malformed variants.
 LITERALS = ("COMMENT", "STRING", "NUMBER")
-# A name, or a unit such as `Gbit/s`, perhaps unfinished.
+# A word is a name or a unit such as `Gbit/s`, and may be unfinished.
 WORD = re.compile(r"(?<!\w)[A-Za-z_]\w*(?:/\w*)?")
 
 
@@ -38,7 +39,7 @@ class _Scope:
 
     Attributes:
         bracket: The opening bracket. Empty for the file.
-        form: The form of a known block.
+        form: The language's description of the block, if this is a known block.
         fields: The settings of a block, or the arguments of a call.
         item: The declaration of a list's items.
         statement: The tokens so far of the current statement, argument or item.
@@ -137,13 +138,14 @@ def _find_scope(tokens: Iterable[Token]) -> _Scope:
 
 
 def _open_block(header: list[Token]) -> _Scope:
+    """Returns the scope of a block, given the tokens before its opening brace."""
     form = FORMS.get(header[0]) if header else None
     if form is None:
         return _Scope("{")
     if form.header == "term":
         return _Scope("{", form, _find_fields(form.word, header[1:]))
     fields = list_fields(form.term) if form.term else ()
-    # The header gives the axis.
+    # The block's header names the mesh axis, so that field is not offered as a setting.
     return _Scope("{", form, tuple(x for x in fields if not x.spec.is_identifier))
 
 
@@ -153,6 +155,7 @@ def _find_fields(family: str | None, name: list[Token]) -> tuple[Field, ...]:
 
 
 def _list_words(scope: _Scope, file: tree.File, offset: int) -> Iterator[Word]:
+    """Yields the words that may follow the unfinished statement of a scope."""
     statement, form = scope.statement, scope.form
     body = form.body if form else None
     match statement:

@@ -1,7 +1,8 @@
-"""The text in an editor's buffer, with its diagnostics and its positions.
+"""Holds the text of an editor's buffer, checks it, and converts positions in it.
 
-Spans count code points from the start of the text. An editor counts lines, and within
-a line the code units of an encoding that was agreed on, most often UTF-16.
+Diamond's offsets and spans count code points from the start of the text. An editor
+counts lines, and within a line the code units of an encoding that was agreed on, most
+often UTF-16.
 """
 
 from dataclasses import dataclass
@@ -27,7 +28,7 @@ class Document:
     r"""One version of a buffer.
 
     Attributes:
-        path: Where it is or would be saved.
+        path: The file in which the buffer is or would be saved.
         text: Its contents, as the editor sent them.
         encoding: The key in `ENCODINGS` of the units that columns count.
 
@@ -86,7 +87,7 @@ class Document:
             text = format_text(self.source)
         except SchemeError:
             return self.text
-        # The line ends and the mark are settings of the editor.
+        # Line ends and the byte order mark are the editor's choice, and are kept.
         if "\r\n" in self.text:
             text = text.replace("\n", "\r\n")
         return copy_encoding(self.text, text)

@@ -17,7 +17,7 @@ from diamond.dsl.syntax.tree_builder import get_span
 from diamond.dsl.vocabulary.units import QUANTITY_BY_UNIT
 from diamond.runtime.editor.document import Document
 
-# Help for a misspelt or malformed text, which is what the diagnostic underlines.
+# These phrases of help give a replacement for exactly the text that is underlined.
 SPELLINGS = (
     r"did you mean `([^`]+)`\?.*",
     r"put (?:a space before the unit|it in brackets): `([^`]+)`",
@@ -25,14 +25,15 @@ SPELLINGS = (
     r"if it is a text, write `([^`]+)`",
 )
 REWRITING = r"write `([^`]+)`(?: without quotes|, or `include .*)?"
-# The codes under which `REWRITING` means the underlined text. Legality rules use the
-# same phrase for a whole term, without the arguments that the user gave it.
+# Under these diagnostic codes, `REWRITING` gives a replacement for the underlined text.
+# The rules about combinations of settings use the same phrase for a whole call without
+# the user's arguments, which such an edit would delete.
 REWRITTEN_CODES = frozenset(
     {"D006", "D007", "D009", "D010", "D013", "D023", "D024", "D031", "D039"}
     | {"D180", "D190"}
 )
 OTHER_VALUE = r"(?:use|write) `((\w+) = [^`]+)`(?:, .*)?"
-# A text that was shortened, or that leaves something to the user.
+# This matches advice that was shortened, or that leaves a part for the user to fill in.
 PLACEHOLDER = re.compile(r"…|\.\.\.|^NAME = ")
 
 
@@ -71,14 +72,14 @@ def find_fix(document: Document, diagnostic: Diagnostic) -> Fix | None:
         and start <= other.span.start < max(stop, start + 1)
         for other in mended.diagnostics
     )
-    # A syntax error must go, and none may come.
+    # A fix for a syntax error must remove that error, and no fix may add one.
     most_errors = len(errors) - (diagnostic in errors)
     left = _list_syntax_errors(mended)
     return None if remains or left is None or len(left) > most_errors else fix
 
 
 def _list_syntax_errors(document: Document) -> tuple[Diagnostic, ...] | None:
-    """Returns None if the text has no syntax tree at all."""
+    """Returns a document's syntax errors, or None if it has no syntax tree at all."""
     try:
         return document.parsed.errors
     except SchemeError:
@@ -86,9 +87,10 @@ def _list_syntax_errors(document: Document) -> tuple[Diagnostic, ...] | None:
 
 
 def _read_help(document: Document, diagnostic: Diagnostic, span: Span) -> Fix | None:
+    """Returns the edit that a diagnostic's help spells out, without trying it."""
     code, advice = diagnostic.code, diagnostic.help or ""
     if code in ("D004", "D012"):  # a forbidden character, or an unmatched bracket
-        # A stray line end may be all that keeps a statement out of a comment.
+        # Removing a stray line end could pull the next statement into a comment.
         is_gap = document.text[span.start : span.stop].isspace()
         return None if is_gap else Fix("Remove it", span, "")
     for token_fix in TOKEN_FIXES:

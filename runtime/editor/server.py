@@ -1,8 +1,9 @@
-"""Speaks the Language Server Protocol. No other module imports pygls.
+"""Answers an editor's requests over the Language Server Protocol.
 
-The editor sends the whole text with each change. A scheme is small, and so no edit can
-be applied at a wrong position. pygls answers a request that raises with an error, and
-goes on.
+This is the only module that imports pygls, the library that implements the protocol.
+The editor sends the whole text with each change. That is cheap for files of this size,
+and the server's copy cannot drift from the editor's. If a handler raises an exception,
+pygls answers that request with an error and keeps running.
 """
 
 import traceback
@@ -28,7 +29,8 @@ def serve(output: BinaryIO) -> None:
     whole = types.TextDocumentSyncKind.Full
     server = LanguageServer(NAME, metadata.version(NAME), text_document_sync_kind=whole)
 
-    # A request finds the syntax tree that the last change has left.
+    # Each open file keeps its latest `Document`, so that requests reuse its syntax
+    # tree.
     documents: dict[str, Document] = {}
 
     def check(params: Any) -> None:
@@ -74,7 +76,8 @@ def _list_actions(document: Document, params: Any) -> list[Any]:
     uri, first, last = params.text_document.uri, params.range.start, params.range.end
     actions = []
     for diagnostic in document.diagnostics:
-        # By lines, so that the cursor need not be on the very word.
+        # Positions are compared by line, so that the cursor need not be on the faulty
+        # word itself.
         place = _to_range(document, diagnostic.span)
         is_near = place.start.line <= last.line and first.line <= place.end.line
         if is_near and (fix := find_fix(document, diagnostic)):

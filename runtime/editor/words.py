@@ -1,6 +1,9 @@
-"""The vocabulary as words that an editor can offer and explain.
+"""Describes the words of Diamond's language, for an editor to offer and explain.
 
-Nothing is cached or listed here, so that new terms and those of plugins appear.
+A *term* is a named choice with arguments, such as `adamw(lr = 1e-3)`. Terms that can
+stand in the same place form a *family*, such as the optimizers. A *field* is one
+argument of a term, or one setting of a block. Every call reads the language's own
+tables, so new terms and those of plugins appear without a change here.
 """
 
 import inspect
@@ -21,7 +24,8 @@ from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, SCHEDULES, Param
 from diamond.dsl.vocabulary.tables import FAMILIES
 from diamond.dsl.vocabulary.units import QUANTITIES, UNITS
 
-# The families that `FAMILIES` lacks. A constant may hold a term of any family.
+# Optimizers and schedules are not in `FAMILIES`, and have tables of their own. A
+# constant that is defined with `let` may hold a term of any family.
 SIGNATURES = {"optimizer": OPTIMIZERS, "schedule": SCHEDULES}
 ANY_FAMILY = "any"
 CONSTANT = Field("let", ArgumentSpec(family=ANY_FAMILY), object, MISSING)
@@ -29,11 +33,11 @@ CONSTANT = Field("let", ArgumentSpec(family=ANY_FAMILY), object, MISSING)
 
 @record
 class Word:
-    """A word that may stand somewhere.
+    """A word that an editor can offer as a completion, or explain.
 
     Attributes:
         text: How it is written.
-        kind: The protocol's name for its icon.
+        kind: The kind of completion in the protocol, which selects the editor's icon.
         detail: What it is or takes, in one line of plain text.
         doc: Its explanation, in Markdown.
         fields: The arguments of a term.
@@ -52,7 +56,7 @@ def describe_block(form: BlockForm) -> Word:
 
 
 def describe_field(field: Field) -> Word:
-    """Returns the name of a setting or an argument."""
+    """Returns the word for a setting or an argument, with what it accepts."""
     is_schedule = field.spec.family == "schedule"
     takes = EXPECTED_SCHEDULE if is_schedule else describe_allowed(field)
     if field.item_field and field.spec.family:
@@ -72,7 +76,7 @@ def list_terms(family: str) -> Iterator[Word]:
         for name in (*FAMILIES, *SIGNATURES):
             yield from list_terms(name)
     for entry in FAMILIES.get(family, ()):
-        # The example is Python.
+        # The docstring's example is in Python, and is of no use in a scheme.
         doc = inspect.cleandoc(entry.term.__doc__ or "").partition("Example:")[0]
         yield _describe_term(entry.name, family, doc, list_fields(entry.term))
     for row in SIGNATURES.get(family, ()):

@@ -41,7 +41,8 @@ IGNORED_TENSORS = re.compile(r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq)")
 HEAD = "lm_head.weight"
 COMPARED_ROWS = 1024  # at a time, which bounds the memory for a large vocabulary
 ADAPTER_FILE, ADAPTER_CONFIG = "adapter_model.safetensors", "adapter_config.json"
-# `transformers` requires the format. The writer tells an export from other weights.
+# `transformers` requires the key `format`. The key `writer` distinguishes Diamond's own
+# exports from other weights.
 METADATA = {"format": "pt", "writer": "diamondc export"}
 CODE_KEYS = ("auto_map", "custom_pipelines", "transformers_weights")
 FILES_KEY = "files"  # in the metadata: the checksums of the export's other files
@@ -79,7 +80,8 @@ def from_hugging_face(
     for name in sorted(tensors):
         if name not in expected and not IGNORED_TENSORS.fullmatch(name):
             raise ValueError(f"the checkpoint has an unknown tensor `{name}`")
-    # A run of format 1 has trained on what it read, and goes on from its checkpoint.
+    # A run whose directory has format 1 began before these checks existed. It resumes
+    # from its own checkpoint, so they must not stop it.
     if not format_1.is_active():
         for mapping in mappings:
             _check_tensors(mapping, tensors)
@@ -97,7 +99,7 @@ def from_hugging_face(
 
 
 def _add_prefix(tensors: Tensors, prefix: str) -> Tensors:
-    """Restores the first part of the names, which a model without a head omits."""
+    """Restores the prefix of tensor names, which a model saved without a head omits."""
     renamed: Tensors = {}
     for name, array in tensors.items():
         is_inner = re.match(r"(embed_tokens|layers|norm|wte|wpe|h|ln_f)\.", name)
@@ -187,7 +189,7 @@ def write_hugging_face(
 
 
 def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]:
-    """Returns the base model's config, as it describes the trained `model`."""
+    """Returns the base model's config, updated to describe the trained `model`."""
     source = "the original `config.json`"
     try:
         _check_settings(model, config, source)
@@ -201,7 +203,8 @@ def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]
     max_positions = config.get("max_position_embeddings")
     if isinstance(max_positions, int) and max_positions < model.context:
         config["max_position_embeddings"] = model.context
-        # `llama3` may have taken the original context from that key.
+        # The rotary scaling `llama3` may have read its original context length from the
+        # key that has just changed. If so, state the old value explicitly.
         if parse_settings(config).get("rope_scaling") != model.rope_scaling:
             key = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
             original = {"original_max_position_embeddings": max_positions}
@@ -261,7 +264,7 @@ def write_adapter(scheme: Scheme, tensors: Tensors, directory: Path, base: Any) 
         scheme: Training configuration, with `train.adapt` set.
         tensors: All parameters by Diamond name, including the adapters.
         directory: Output directory, created if necessary.
-        base: The absolute path of the base, if the run has recorded it.
+        base: The absolute path of the base model, if the run has recorded it.
     """
     model, adapter = scheme.model, scheme.train.adapt
     assert isinstance(model, Transformer) and adapter is not None

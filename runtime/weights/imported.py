@@ -1,4 +1,10 @@
-"""Opens the folder of `model imported`, or what a run has kept of it."""
+"""Opens a model that `diamondc import` has converted, and loads its weights.
+
+A scheme, the user's declaration of a run, names the converted folder with `model
+imported`. The folder holds the model's graph of operators, its weights, and its
+preprocessing. A run keeps a copy of everything but the weights, whose graph
+`read_graph` can read too.
+"""
 
 import functools
 import json
@@ -25,18 +31,25 @@ from diamond.runtime.tasks.imported import ImportedModel
 from diamond.runtime.weights.safetensors import read_tensors
 from diamond.runtime.weights.start import start_from_weights
 
-# The sessions of a sweep or a plan then share the traces of one graph.
+# JAX caches traces by the identity of a graph. Returning the same object lets the many
+# runs of `diamondc sweep` or `diamondc plan` share them.
 _parse_graph = functools.lru_cache(maxsize=2)(parse_model)
 
 
 def start_model(
     task: Task, model: object, scheme: Scheme, root: Path, note: LogFn
 ) -> Task:
-    """Like `start_from_weights`, on top of an imported model's own weights."""
+    """Returns a task that starts from pretrained weights, for any kind of model.
+
+    An imported model starts from its folder's weights unless `train.pretrained` names
+    others. Parameters that start anew then take their values from the folder, since a
+    graph has no initializers.
+    """
     if not isinstance(model, ImportedModel | GraphModule):
         return start_from_weights(task, scheme, root, note)
     specs, initial = model.graph_model.tensors, None
-    # A `state_dict` also has integers, and repeats tied tensors.
+    # A PyTorch `state_dict` also holds integer tensors, and repeats shared tensors
+    # under each name. Neither kind is a parameter to load.
     spare = {name for name, spec in specs.items() if spec.value is not None}
     spare.update(*(spec.aliases for spec in specs.values()))
     if isinstance(model, ImportedModel):
@@ -67,7 +80,8 @@ def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
     about, graph = read_folder(path), read_graph(path)
     files = about.read_files(name for name in listing if name != SINGLE_FILE)
     weights = read_tensors(path / SINGLE_FILE)
-    # Before any module is built, so that a small file cannot claim huge tensors.
+    # Compare the graph's shapes with the stored weights before any module is built, so
+    # that a small file cannot make Diamond allocate huge tensors.
     wanted = {(k, x.shape, True) for k, x in graph.tensors.items() if x.value is None}
     found = {
         (k, x.shape, jnp.issubdtype(x.dtype, jnp.floating)) for k, x in weights.items()
@@ -83,6 +97,7 @@ def open_imported(scheme: Scheme, root: Path) -> ImportedModel | None:
 
 
 def _check_groups(model: ImportedModel, train: Train) -> None:
+    """Refuses `train.groups` that reinitialize old weights or freeze a new head."""
     names = model.graph_model.tensors
     groups = {name: find_group(train, name.replace(".", "/")) for name in names}
     new = [name for name in model.about.new if name in groups]

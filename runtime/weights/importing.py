@@ -1,4 +1,16 @@
-"""Writes the folder of `diamondc import`, once its graph agrees with PyTorch."""
+"""Implements `diamondc import`, which converts a PyTorch model so that JAX runs it.
+
+The source is a folder that `transformers` or timm has saved. The import takes these
+steps:
+
+1. It links the source's data files into a scratch directory, so that the library sees
+   no pickles and no code.
+2. It loads the model, and traces it into graphs of operators.
+3. It writes the graphs, the weights and the preprocessing to a new folder.
+4. It reads that folder back, and compares the graph's logits with PyTorch's.
+
+The new folder is moved into place only if the logits agree.
+"""
 
 import os
 import re
@@ -32,7 +44,14 @@ READ_ENDINGS = (".safetensors", ".json", ".txt", ".model", ".jinja")
 
 
 def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> str:
-    """Converts a model, and returns a `data` block for it. Raises `SetupError`."""
+    """Converts the model in `folder`, and writes the result to the folder `to`.
+
+    `sizes` are the command's options `classes`, `size` and `length`. The result is an
+    example of a scheme's `data` block that suits the model.
+
+    Raises:
+        SetupError: If a library is missing, or the model cannot be converted.
+    """
     os.environ["HF_HUB_OFFLINE"] = os.environ["HF_HUB_DISABLE_PROGRESS_BARS"] = "1"
     try:
         target = to.resolve()
@@ -57,6 +76,7 @@ def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> st
 
 
 def _check_folders(folder: Path, target: Path) -> None:
+    """Refuses a source without usable weights, and a target with foreign files."""
     if advice := advise_download(str(folder), Path()):
         raise ValueError(f"it does not exist: {advice}")
     if (folder / "adapter_config.json").exists():
@@ -76,7 +96,10 @@ def _check_folders(folder: Path, target: Path) -> None:
 
 
 def _link_data_files(folder: Path, view: Path) -> None:
-    """Shows a library no pickle, no code, and no setting that would fetch any."""
+    """Fills `view` with the folder's data files, for a library to load.
+
+    Pickles and code are left out, and configs lose the settings that would fetch code.
+    """
     view.mkdir()
     for path in filter(Path.is_file, folder.iterdir()):
         if path.name.endswith(CONFIG):
@@ -88,6 +111,7 @@ def _link_data_files(folder: Path, view: Path) -> None:
 
 
 def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
+    """Writes and verifies the converted model, and returns a `data` block for it."""
     import torch
 
     from diamond.runtime.graphs import tracing

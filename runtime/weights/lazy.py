@@ -29,7 +29,8 @@ class LazyStack:
     """A lazy equivalent of `np.stack(tensors, dim)`.
 
     Args:
-        tensors: One or more of equal shape, which may themselves be lazy stacks.
+        tensors: One or more tensors of equal shape, which may themselves be lazy
+            stacks.
         dim: Non-negative position of the new dim in the result.
 
     Example:
@@ -53,7 +54,7 @@ class LazyStack:
 
 
 def release_pages(tensor: LazyTensor) -> None:
-    """Stops the pages read from a tensor's files from counting as the process's."""
+    """Releases the memory that reading a memory-mapped tensor has made resident."""
     if isinstance(tensor, LazyStack):
         for part in tensor.tensors:
             release_pages(part)

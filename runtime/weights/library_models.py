@@ -1,4 +1,10 @@
-"""Loads a model with `transformers` or timm, as a function of Diamond's `x`."""
+"""Loads a model with `transformers` or timm, for `diamondc import` to trace.
+
+Each library's models take their own arguments and need their own preprocessing. This
+module wraps a model as one function from `x`, the input array of Diamond's batches, to
+logits. For text, `x` holds token IDs, with -1 for padding. For images, `x` holds values
+from 0 to 1 with the channels last, and the function normalizes them.
+"""
 
 import json
 import re
@@ -19,12 +25,18 @@ from diamond.runtime.weights.pretrained_files import GENERATION_CONFIG
 NO_HEAD = "it has no head that classifies: give it one with `--classes N`"
 LOCAL = {"local_files_only": True, "trust_remote_code": False}
 LOADING = {"ignore_mismatched_sizes": True, "output_loading_info": True, **LOCAL}
-# An entry of `preprocessing.json`, `x -> logits`, three examples, and a `data` block.
+# A feed says how to give a model its input. It holds the model's entry in
+# `preprocessing.json`, the function from `x` to logits, an `x` of three random
+# examples, and an example of a scheme's `data` block.
 Feed = tuple[dict[str, Any], Callable[[Any], Any], Any, str]
 
 
 def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, ...]:
-    """Returns a model, its description and its `Feed`. Saves its configs in `to`."""
+    """Returns a folder's model, a description of it, and its `Feed`.
+
+    The description names the library, the task, and the tensors that were initialized
+    at random, such as a new head. The library's config files are saved in `to`.
+    """
     config = json.loads((folder / CONFIG).read_bytes())
     if config.get("quantization_config"):
         raise ValueError("it is quantized: use the original weights")
@@ -113,7 +125,8 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
 def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> Feed:
     config = model.config.get_text_config()
-    # Without its files, `transformers` makes up a tokenizer of special tokens.
+    # If the tokenizer's files are missing, `transformers` makes up a tokenizer that has
+    # only special tokens.
     if not tokenizer.is_fast or len(tokenizer) <= len(tokenizer.all_special_ids) + 1:
         raise ValueError("it has no `tokenizer.json`: save its tokenizer there")
     if any(tokenizer("a").get("token_type_ids", ())):
@@ -136,11 +149,12 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
 
     x = np.random.default_rng(0).integers(tokenizer.vocab_size, size=(3, length))
     x[1, length // 2 + 1 :] = -1
-    # On the right, padding leaves each token at the position that it has alone.
+    # Padding on the right leaves each token at the position that it has without any.
     return {"text": {"length": length}}, call, x, data
 
 
 def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
+    """Returns the feed of an image model, with the settings of its image processor."""
     channels = getattr(model.config, "num_channels", 3)
 
     def process(colour: str) -> Any:
@@ -151,7 +165,8 @@ def _feed_processor(model: Any, processor: Any, size: int | None) -> Feed:
     for key in ("size", "crop_size"):
         if size and (sides := dict(getattr(processor, key, None) or {})):
             setattr(processor, key, {k: n * size // old for k, n in sides.items()})
-    # Processors spell their scaling in many ways, and two colours reveal it.
+    # Processors describe their normalization in many ways. Processing a black and a
+    # white image reveals the mean and the standard deviation in all cases.
     black, sides = process("black"), dict(processor.size)
     std = 1 / (process("white") - black)[:, 0, 0]
     resize: Any = sides.get("shortest_edge") or [sides["height"], sides["width"]]

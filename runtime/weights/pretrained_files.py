@@ -27,7 +27,7 @@ from diamond.runtime.weights.start import TOKENIZER
 TOKENIZER_CONFIG = "tokenizer_config.json"
 GENERATION_CONFIG = "generation_config.json"
 GENERIC_TOKENIZER = {"tokenizer_class": "PreTrainedTokenizerFast"}
-# Other forms of `tokenizer.json`.
+# These files hold the vocabulary of `tokenizer.json` in other forms.
 VOCABULARY_FILES = (
     "added_tokens.json",
     "vocab.json",
@@ -58,14 +58,16 @@ def describe_pretrained(
 ) -> dict[str, Any]:
     """Returns the entries of `inputs.json` about the weights that a run starts from.
 
-    These are the result of `encode_files`, and the weights' place and digest, by which
-    an export recognizes and spares them.
+    The entries hold the result of `encode_files`, and the path and digest of the
+    weights. An export uses those to recognize the base model, and not to overwrite it.
     """
     used = {}
     if isinstance(scheme.data, Chats):
         from diamond.runtime.data.chats import read_model_files  # needs an extra
 
-        # They are read here, so that a coordinator needs none of them from a site.
+        # These files are read from the model's folder and not taken from the data. The
+        # coordinator of a run between machines has no data, and so needs no other
+        # machine to send them.
         found = read_model_files(
             scheme.data, root, scheme.model, scheme.train.pretrained
         )
@@ -130,7 +132,8 @@ def encode_files(
         return {}
     with as_data_error(f"{directory} cannot be read"):
         files = {key: (directory / key).read_bytes() for key in list_files(directory)}
-    # Now is better than after the training, when `sample` and `export` need them.
+    # Report a corrupt file now, and not after the training, when `sample` and `export`
+    # need it.
     for key in (GENERATION_CONFIG, TOKENIZER_CONFIG):
         if key in files and not format_1.is_active():
             with as_data_error(f"{directory / key} is corrupt", (ValueError,)):
@@ -146,7 +149,11 @@ def encode_files(
 
 
 def _match_tokenizer(files: dict[str, bytes], tokenizer: bytes) -> dict[str, bytes]:
-    """Returns the files that stay true with `tokenizer`, which the run saves itself."""
+    """Returns those of a model's files that are still valid with the run's tokenizer.
+
+    The result is empty if the run's tokenizer gives the model's tokens other IDs. It
+    never has `tokenizer.json`, which the run saves itself.
+    """
     files = dict(files)
     original = files.pop(TOKENIZER)
     if original == tokenizer:
@@ -159,7 +166,8 @@ def _match_tokenizer(files: dict[str, bytes], tokenizer: bytes) -> dict[str, byt
         return {}
     if not old.get_vocab().items() <= new.get_vocab().items():
         return {}
-    # Saving gives one spelling. The other parts, such as padding, do not split text.
+    # Serializing both tokenizers removes differences of notation. Only these three
+    # parts are compared, since the others, such as padding, do not split text.
     first, second = (parse_json_without_code(x.to_str().encode()) for x in (old, new))
     parts = ("normalizer", "pre_tokenizer", "model")
     if old.get_vocab() == new.get_vocab() and all(first[k] == second[k] for k in parts):

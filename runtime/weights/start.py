@@ -1,9 +1,11 @@
 """Initializes a model from pretrained weights instead of random values.
 
-No device needs to hold the full model. The task's `load_weights` hook, which runs
-outside `jit`, replaces sharded placeholders, with every device reading only its shard
-from the memory-mapped file. A program passes it mere shapes, and other engines the
-zeros of the task's `init`.
+A `Task` holds a model, its loss and its optimizer as pure functions. This module
+replaces two of them. The new `init` returns zeros as placeholders for the pretrained
+parameters. The new `load_weights`, which runs outside `jit`, replaces the placeholders
+with the stored values. Every device reads only its shard from the memory-mapped file,
+so no device needs to hold the full model. A compiled program does not even allocate the
+zeros, and passes only their shapes and shardings.
 """
 
 import contextlib
@@ -93,9 +95,10 @@ def start_from_weights(
         task: Task with random initialization.
         scheme: Training configuration that the task was built from.
         root: Directory that the scheme's paths are relative to.
-        note: Is told which layers start anew.
-        spare: Names of tensors to pass over.
-        initial: The values of what starts anew, for a model without initializers.
+        note: Receives a message that names the layers which are not loaded.
+        spare: Names of stored tensors to ignore.
+        initial: Initial values for the parameters that are not loaded, for a model that
+            has no initializers.
 
     Raises:
         DataError: If the files are unreadable.
@@ -136,7 +139,11 @@ def start_from_weights(
 
 
 def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
-    """Gives a run of format 1 the model that it read from `config.json`, and warns."""
+    """Returns the scheme with the model that a run of format 1 was started with.
+
+    Such a run read some settings of `config.json` differently from `transformers`. Its
+    checkpoints belong to that reading, so the run keeps it, with a warning.
+    """
     name, model = scheme.train.pretrained, scheme.model
     if not format_1.is_active() or not isinstance(model, Transformer):
         return scheme
@@ -220,7 +227,11 @@ def _replace_initial_values(
 
 
 def _add_tokens(tensors: dict[str, Any], count: int, train: Train) -> dict[str, Any]:
-    """Appends the mean token, which is no likelier than the old ones are on average."""
+    """Extends the embedding and the output layer by `count` new tokens.
+
+    Each new token gets the mean of the old vectors. Its logit is then the mean logit,
+    so it is no likelier than the old tokens are on average.
+    """
     dims = {k: dim for dim, k in enumerate(("embed", "head.kernel")) if k in tensors}
     paths = [name.replace(".", "/") for name in dims]
     if train.adapt and not all(find_group(train, path).paths for path in paths):
@@ -268,7 +279,8 @@ def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
     shards: dict[str, NDArray[Any]] = {}
 
     def read(index: tuple[slice, ...] | None) -> NDArray[Any]:
-        # Always a copy, since the file may change. CPU devices use it as it is.
+        # The shard is always copied, since the file may change later. A CPU device then
+        # uses the aligned copy directly.
         if str(index) not in shards:
             values = np.asarray(tensor[index or ()])
             if not values.flags.c_contiguous:
@@ -306,7 +318,10 @@ def _check_tensors(
     source: str,
     new: set[str],
 ) -> None:
-    """Lists missing, unexpected and misshapen tensors, unless all of them are `new`."""
+    """Raises an error that lists missing, unexpected and misshapen tensors.
+
+    There is no error if all of them are in `new`, the parameters that are not loaded.
+    """
     expected = {name: str(list(slot.shape)) for name, slot in slots.items()}
     actual = {name: str(list(tensor.shape)) for name, tensor in tensors.items()}
     lines = [
