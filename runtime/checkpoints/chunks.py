@@ -1,8 +1,9 @@
 """Chooses the shape of the chunks in which Orbax stores an array.
 
-In a bucket, each chunk is one object. Orbax's own choice has only sides that divide the
-array's, so an array with a prime number of rows would be stored row by row. Zarr, the
-format below Orbax, does not need that: the last chunk along a dim may be partly empty.
+In a bucket of an object store such as S3, each chunk is one object. Orbax itself
+chooses only chunks whose sides divide the array's sides, so an array with a prime
+number of rows would be stored row by row. Zarr, the format below Orbax, does not need
+that: the last chunk along a dim may be partly empty.
 
 Only along a dim that is sharded must a chunk's side divide the shard's. Otherwise, two
 processes would each write their part of one chunk, and one part would be lost.
@@ -20,7 +21,8 @@ _choose_as_orbax = subchunking.choose_chunk_shape
 
 def install() -> None:
     """Has Orbax use `choose_chunk_shape` from now on, for which it has no option."""
-    # The choice is made in a background thread, so it cannot be undone after a call.
+    # Orbax chooses shapes later, in a background thread, so the patch must stay in
+    # place.
     subchunking.choose_chunk_shape = choose_chunk_shape
 
 
@@ -29,14 +31,16 @@ def choose_chunk_shape(
 ) -> Shape:
     """Returns the shape that stores a shard in the fewest chunks of up to `max_bytes`.
 
-    A chunk is only larger if the sharded dims have no divisors that come near the size.
+    A chunk exceeds `max_bytes` only if the sharded dims have no divisors that give a
+    chunk near that size.
 
     Args:
         shape: The shape of the whole array.
         shard: The shape of the part that one device writes.
         dtype: The type of the stored values.
         max_bytes: The size to aim at, or None for one chunk for each shard.
-        **options: Further wishes of Orbax's other users, which Orbax then serves.
+        **options: Orbax's further options. If any is set, Orbax's own function chooses
+            the shape.
 
     Example:
         >>> import numpy as np
@@ -58,7 +62,10 @@ def choose_chunk_shape(
         return tuple(chunk)
 
     def find_cost(chunk: Shape) -> float:
-        """Counts the chunks. One of twice the size is as bad as one of a quarter."""
+        """Returns the number of chunks, with a penalty if they are too large.
+
+        A chunk of twice the target size costs as much as one of a quarter of it.
+        """
         count = math.prod(math.ceil(a / b) for a, b in zip(shard, chunk, strict=True))
         excess = math.prod(chunk) / max_size
         return count if excess <= 1 else 2 * count * excess**2
@@ -67,7 +74,8 @@ def choose_chunk_shape(
         [1] if part == whole else _list_divisors(part)
         for whole, part in zip(shape, shard, strict=True)
     )
-    # Of equals, the first has the fewest rows, and so is the most contiguous in memory.
+    # Among shapes of equal cost, the first has the fewest rows, and so is the most
+    # contiguous in memory.
     return min(map(fill, itertools.product(*choices)), key=find_cost)
 
 

@@ -1,6 +1,8 @@
-"""Migrates the state of a regression from format 2, which has fewer parameters.
+"""Lets a regression resume from a checkpoint of format 2, which lacks some parameters.
 
-Those that format 3 adds, such as the covariance, start at zero, which means unknown.
+From format 3 on, a regression also stores results such as its coefficients' covariance.
+When an older checkpoint is loaded, those start at zero, which the regression reads as
+unknown.
 """
 
 from typing import Any
@@ -11,12 +13,16 @@ from diamond.compiler.program.batches import put_global_array
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.checkpoints.manifest import Manifest
 
-# Only `linear` and `logistic` store all of these.
+# These names identify the checkpoint of a `linear` or `logistic` regression.
 _MARKS = {"params/diamond_totals", "params/spread", "params/errors", "params/descent"}
 
 
 def make_gained(saved: Manifest, abstract: Any) -> leaves.Arrays:
-    """Returns the parameters of `abstract` that a checkpoint's format does not have."""
+    """Returns zeros for each parameter of `abstract` that an old regression lacks.
+
+    `abstract` has the shapes of the state to restore. For any other checkpoint, the
+    result is empty.
+    """
     names = {leaf.name for leaf in saved.leaves}
     if saved.format > 2 or not names.issuperset(_MARKS):
         return {}

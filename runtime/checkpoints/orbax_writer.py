@@ -1,4 +1,9 @@
-"""Has Orbax write arrays, with the settings that their memory and the disk need."""
+"""Writes a checkpoint's arrays with Orbax, normally in the background.
+
+This module holds the settings by which Diamond departs from Orbax's defaults. They
+bound the memory that a save takes, let each process write a directory of its own for
+upload to an object store, and cope with file systems that cannot lock or sync.
+"""
 
 import contextlib
 import tempfile
@@ -15,8 +20,8 @@ from diamond.runtime.checkpoints import chunks, manifest
 from diamond.runtime.checkpoints.leaves import Arrays
 from diamond.runtime.storage import files
 
-# Orbax's own limit of 20 minutes covers the whole write, however well that goes. A lost
-# process is found by its heartbeat.
+# Orbax's default of 20 minutes would also end a slow write that is going well. No
+# timeout is needed to detect a lost process, whose heartbeat stops.
 _TIMEOUT_SECONDS = 7 * 24 * 3600
 
 
@@ -25,11 +30,13 @@ def start_write(
 ) -> Callable[[], None]:
     """Starts to write `arrays` to a new directory, and returns a function that waits.
 
-    This issues collectives, so it belongs to the thread that runs the steps.
+    This function communicates between processes, so it must be called from the thread
+    that runs the training steps.
 
     Args:
         path: The directory, whose parent must exist.
-        arrays: The arrays, which may be donated afterwards.
+        arrays: The arrays. The next step may reuse their buffers once this function has
+            returned.
         max_bytes: How much Orbax may buffer, or None for a copy of everything.
         is_shared: Whether all processes write to one directory. Otherwise, the union of
             their directories is the checkpoint.
@@ -54,14 +61,15 @@ def start_write(
         response = ocp.save_async(path, arrays)
     if not is_offloaded:
         return response.result  # type: ignore[no-any-return]
-    # Orbax writes from the pinned buffers themselves, so the next step would have to
-    # pin a second state beside them.
+    # An offloaded state lives in pinned host memory, from which Orbax writes without a
+    # copy. The next step would have to pin a second state beside it, so wait here.
     response.result()
     return lambda: None
 
 
 @contextlib.contextmanager
 def _allow_other_paths() -> Iterator[None]:
+    """Lets each process save to a different path, for the duration of the block."""
     from orbax.checkpoint.experimental.v1._src.saving import execution
 
     # Orbax has no option to accept that the paths differ between processes.
@@ -84,7 +92,7 @@ def _configure_for_upload(context: Any) -> None:
 
 
 def _adapt_tensorstore(directory: Path) -> None:
-    """Keeps TensorStore, which writes Orbax's files, from calls that would fail."""
+    """Turns off locks or syncs that the file system lacks, in Orbax's TensorStore."""
     settings: dict[str, Any] = {}
     # If the probe cannot be created, the save fails too, and reports why.
     with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:

@@ -19,11 +19,12 @@ _MIN_SECONDS = 1e-9  # Lower bound of a stopwatch reading.
 
 
 class ExampleWork(NamedTuple):
-    """What one example amounts to, which turns examples a second into other rates.
+    """The work in one example, which converts examples a second to other rates.
 
     Attributes:
-        num_tokens: Its length, or None if the data are not tokens.
-        peak_seconds: Time of its FLOPs at the peak of all devices, or None if unknown.
+        num_tokens: The example's length, or None if the data are not tokens.
+        peak_seconds: The time that the example's FLOPs would take at the peak speed of
+            all devices together, or None if that is unknown.
     """
 
     num_tokens: int | None = None
@@ -70,7 +71,7 @@ class Progress:
         """Called with the mean loss, if any, and throughput since the previous call."""
 
     def report_loss(self, step: int, loss: float) -> None:
-        """Called with the loss of each step before the first mean is due."""
+        """Called with the loss of each early step, until a mean loss is reported."""
 
     def report_evaluation(self, step: int, metrics: dict[str, float]) -> None:
         """Called in every process with the held-out metrics."""

@@ -1,4 +1,4 @@
-"""Tables and sentences that fit a terminal, however long a user's names are."""
+"""Fits tables and sentences into a terminal's width, however long their names are."""
 
 import re
 import textwrap
@@ -8,9 +8,10 @@ from itertools import zip_longest
 from diamond.dsl.diagnostics.wording import format_table
 
 WIDTH = 100
-# Longer names of rows leave too little room to be repeated.
+# A table that is split repeats the rows' names in each part, up to this length. Longer
+# names would leave too little room, so the rows are numbered instead.
 MAX_NAME = 30
-# Stands for a space at which no line may end.
+# This character temporarily replaces a space at which a line must not break.
 GLUE = "\0"
 
 
@@ -21,7 +22,7 @@ def wrap_lines(lines: Iterable[str]) -> list[str]:
 
 
 def fit_table(rows: Sequence[Sequence[str]], indent: str = "") -> list[str]:
-    """Formats a header and rows as one table, or as several that share the columns.
+    """Formats a header and rows as one table, or splits its columns over several.
 
     Each part repeats the first column, or numbers the rows if that is wide.
 

@@ -1,4 +1,8 @@
-"""Computes the logits of the next token, and samples from them.
+"""Generates text: computes the logits of the next token, and samples from them.
+
+`sample_tokens` is the loop, and calls a decoder for each token. `CachedDecoder` serves
+the built-in transformer, and caches keys and values. `PlainDecoder` serves any other
+causal model, and reads the whole text again for each token.
 
 The transformer has no separate decoding mode. Decoding reuses its hook for sequence
 parallelism, through which a layer that holds only some tokens attends to the others.
@@ -87,7 +91,10 @@ class CachedAttention:
 
 
 class PlainDecoder:
-    """Runs a causal model of a fixed length on all tokens, for each new one."""
+    """Decodes without a cache, by running a causal model on all tokens each time.
+
+    The model takes a fixed number of tokens, so the text is padded with -1.
+    """
 
     def __init__(self, length: int, model: FunctionalModule, params: Params) -> None:
         self.num_positions, self._params = length, jax.device_put(params)
@@ -100,7 +107,11 @@ class PlainDecoder:
 
 
 class CachedDecoder:
-    """Runs a transformer on those tokens with which the previous call did not begin."""
+    """Decodes with the built-in transformer, and caches keys and values between calls.
+
+    A call computes only the tokens after the prefix that it shares with the previous
+    call. A prompt is read in chunks of `CHUNK_TOKENS`.
+    """
 
     def __init__(
         self, config: Transformer, model: FunctionalModule, params: Params
@@ -119,7 +130,11 @@ class CachedDecoder:
     def _trace(
         self, part: str, params: Params, block: Params, inputs: Any, cache: Any
     ) -> Any:
-        """Computes one part of the model, so that all blocks share a compilation."""
+        """Computes one `part` of the model: "embed", "block" or "head".
+
+        The whole model is traced, and XLA drops what the part does not need. A block's
+        weights are an argument, so all blocks share one compiled program.
+        """
         (tokens, position, x), results = inputs, dict[str, Any]()
         module = self._model.merge(
             {**params, "blocks": dict.fromkeys(self._blocks, block)}
@@ -144,7 +159,8 @@ class CachedDecoder:
         start = next((i for i in range(known) if self._ids[i] != ids[i]), known)
         while start <= last:
             count = CHUNK_TOKENS if start < min(last, size - CHUNK_TOKENS) else 1
-            # Later tokens overwrite what fills up a chunk, before any attends to it.
+            # A short chunk is padded with repeated tokens. Their cache entries are
+            # overwritten before any real token attends to them.
             tokens, x = np.resize(np.array(ids[start:], np.int32), count), None
             parts = [("embed", 0), *(("block", i) for i in range(len(self._blocks)))]
             for part, i in parts + [("head", 0)] * (start == last):
@@ -158,7 +174,7 @@ class CachedDecoder:
 
 
 class Sampling(NamedTuple):
-    """How tokens are drawn. See `diamond.sample`."""
+    """The settings by which tokens are drawn, which `diamond.sample` documents."""
 
     temperature: float = 1.0
     seed: int = 0

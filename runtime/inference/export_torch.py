@@ -1,4 +1,10 @@
-"""The way back to PyTorch: a whole `state_dict`, and the files of its library."""
+"""Completes the export of a PyTorch model, so that its own library can load it.
+
+Diamond trains only float tensors, and holds a shared tensor once. PyTorch's
+`state_dict` also has integer tensors, and every name of a shared tensor. `transformers`
+and timm need their config files too. A run keeps the model's graph and those files,
+from which this module restores what is missing.
+"""
 
 from diamond.dsl.vocabulary import imported
 from diamond.dsl.vocabulary.hugging_face import CONFIG
@@ -13,7 +19,12 @@ from diamond.runtime.weights.safetensors import Tensors
 
 
 def complete_state(run: TrainedRun, tensors: Tensors, adapter: bool) -> set[str]:
-    """Adds a PyTorch model's integers and tied names, and returns its buffers'."""
+    """Adds the integer tensors of a PyTorch model to `tensors`, in place.
+
+    The other names of shared tensors are added too, unless only a LoRA `adapter` is
+    exported. The result is the names of the model's buffers, and is empty for a model
+    that is not from PyTorch.
+    """
     folder = run.directory / imported.KEPT_FOLDER
     if not (folder / imported.GRAPH_FILE).exists():
         return set()
@@ -35,7 +46,8 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     files = folder.read_files(imported.LIBRARY_FILES)
     saved = run.read_preprocessing(is_required=False)
     files |= decode_files(saved.get("pretrained", {}))  # Chats may set a `template`.
-    # A site has them from the coordinator.
+    # In a run between machines, these files came from the coordinator. So they are not
+    # trusted, and settings that could load code are dropped.
     configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
     config = configs.setdefault(CONFIG, {})
     config.pop("quantization_config", None)  # It may fetch kernels too.

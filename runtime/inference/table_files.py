@@ -1,4 +1,4 @@
-"""Writes a table of a run that learned by sums as CSV, for `report` and `export`."""
+"""Writes a statistical model's table of results as CSV, for `report` and `export`."""
 
 import csv
 import io
@@ -11,7 +11,11 @@ from diamond.runtime.sums.contract import Records
 
 
 def write_table(records: Records, path: Path, command: str) -> None:
-    """Writes all digits of numbers, and quotes text. Replaces only such a table."""
+    """Writes records as CSV, with all digits of numbers and with text in quotes.
+
+    Text that a spreadsheet would take for a formula is escaped. An existing file is
+    replaced only if it has the same header, and `command` is named in the refusal.
+    """
     keys, text = list(records[0]), io.StringIO()
     csv.writer(text, quoting=csv.QUOTE_NONNUMERIC).writerows(
         [escape_formula(cell) if isinstance(cell, str) else cell for cell in row]

@@ -1,4 +1,10 @@
-"""`masks.json`: what a served run remembers of its masks, and `status` shows."""
+"""Reads and writes `masks.json`, in which a run remembers its secure aggregation.
+
+With `masked = true`, each *site*, or holder of data, adds random masks to what it sends
+to the coordinator. The masks cancel in the sum over all sites, so only that sum is
+revealed. This file lets a site check after a restart that it continues with the same
+partners from the same state. `diamondc status` shows it too.
+"""
 
 import json
 from dataclasses import asdict, dataclass, field
@@ -13,12 +19,14 @@ MASKS_FILE, MAX_MASKS_BYTES = "masks.json", 2**16
 
 @dataclass
 class MasksFile:
-    """It has no secret, since no key of a mask is stored.
+    """The contents of `masks.json`. They are not secret, since no key is stored.
 
     Attributes:
-        is_masked: Whether the latest scheme of the run masks its sums.
-        roster: At a site, the code of the sites that it has agreed to.
-        transcripts: There, a digest of all sums before each checkpoint.
+        is_masked: Whether the run's latest settings mask its sums.
+        roster: At a site, the code that identifies the group of sites with which it has
+            agreed to add up its values.
+        transcripts: At a site, a digest for each checkpoint of all sums that preceded
+            it. Sites with equal digests have received the same sums.
     """
 
     is_masked: bool = False
@@ -32,7 +40,11 @@ class MasksFile:
 
 
 def read_masks(run_dir: Path) -> MasksFile:
-    """Returns the file's content, if there is one, or raises `SetupError`."""
+    """Returns the file's contents, or the defaults if there is no file.
+
+    Raises:
+        SetupError: If the file is unreadable or malformed.
+    """
     try:
         data = files.read_regular(run_dir, MASKS_FILE, MAX_MASKS_BYTES)
         masks = MasksFile(**parse_json(data))

@@ -1,4 +1,10 @@
-"""The files of `serve` and `join` that other commands read, and their version."""
+"""Handles the files of a run between sites that other commands need too.
+
+A *site* is one holder of data. It takes part with `diamondc join` in a run that a
+coordinator holds with `diamondc serve`. The coordinator's `sites.json` has the names
+that `diamondc invite` gave the sites. `presence.json` tells `diamondc status` who is
+waiting for whom.
+"""
 
 import contextlib
 import json
@@ -15,7 +21,7 @@ PRESENCE_FILE = "presence.json"
 
 
 def check_version(content: Any, path: Path) -> dict[str, Any]:
-    """Returns a file's other fields, or raises `SetupError` if it is too new."""
+    """Returns a file's fields without `version`, or raises `SetupError` if too new."""
     fields = dict(check_type(dict, content))
     if check_type(int, fields.pop("version", 1)) > VERSION:
         raise SetupError(f"{path} is from a later version of Diamond: install that")
@@ -23,7 +29,7 @@ def check_version(content: Any, path: Path) -> dict[str, Any]:
 
 
 def read_site_names(run_dir: Path) -> dict[str, str]:
-    """Returns the names from `invite` by a site's number, if they can be read."""
+    """Returns each site's name by its number, or nothing if the list is unreadable."""
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError, AttributeError):
         data = files.read_regular(run_dir / "sites", LIST_FILE, MAX_LIST_BYTES)
         return {
@@ -33,13 +39,16 @@ def read_site_names(run_dir: Path) -> dict[str, str]:
 
 
 def label_sites(run_dir: Path, *sites: int) -> str:
-    """Returns "0, 1 (Oslo)" to follow "site", by the names that the run has now."""
+    """Lists sites for a message by number and name, as in "0, 1 (Oslo)"."""
     names = read_site_names(run_dir)
     return ", ".join(f"{x} ({names[x]})" if x in names else x for x in map(str, sites))
 
 
 def write_presence(run_dir: Path, **presence: Any) -> None:
-    """Tells `status` who waits, which is not worth failing for. No fields end that."""
+    """Records who is waiting, for `diamondc status`. Without fields, deletes the file.
+
+    Errors are ignored, since a run should not fail for this report.
+    """
     with contextlib.suppress(OSError):
         if presence:
             files.write_atomic(run_dir, PRESENCE_FILE, json.dumps(presence).encode())
@@ -48,7 +57,7 @@ def write_presence(run_dir: Path, **presence: Any) -> None:
 
 
 def read_presence(run_dir: Path) -> Any:
-    """Returns the fields of `write_presence` unchecked, or None."""
+    """Returns what `write_presence` recorded, without validating it, or None."""
     with contextlib.suppress(OSError, ValueError):
         return parse_json(files.read_regular(run_dir, PRESENCE_FILE, MAX_LIST_BYTES))
     return None

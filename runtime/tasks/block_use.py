@@ -1,9 +1,16 @@
-"""Finds out by tracing what a model and its loss do with the model's `blocks`.
+"""Finds out by tracing how a user's model and its loss use the model's `blocks`.
 
-they do                                   so they get
-call each block                           `remat`
-pass one input through equal blocks       the loop
-and read the blocks in no other way       the loop under ZeRO-3, and `offload`
+`blocks` is the model's list of repeated layers, such as those of a transformer. The
+more regularly the code uses them, the more Diamond can do:
+
+- If the code calls each block, `remat` can recompute the block's activations in the
+  backward pass.
+- If it also passes one value through equal blocks in turn, the blocks can be compiled
+  as one loop, which is faster to compile.
+- If it also reads the blocks' parameters in no other way, the loop can fetch each
+  block's parameters only when they are needed, as ZeRO-3 and `offload = parameters` do.
+
+`route_blocks` tries the most regular form first, and falls back to separate blocks.
 """
 
 from collections.abc import Callable, Sequence
@@ -50,7 +57,9 @@ def route_blocks(
     train: Train,
     shapes: BatchShapes | None,
 ) -> FunctionalModule:
-    """Returns the model with all that its blocks can do under this loss.
+    """Returns the model with its blocks looped or recomputed, where the loss allows.
+
+    The result's `block_use` records what is possible, or else what prevents it.
 
     Raises:
         ValueError: If `remat` would have no effect.
@@ -108,6 +117,8 @@ def _trace(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _intercept(model: FunctionalModule, remat: str, chains: bool) -> FunctionalModule:
+    """Returns the model with its blocks wrapped for `remat`, or chained into a loop."""
+
     def wrap(merge: Callable[..., Any]) -> Callable[..., Any]:
         return lambda *args: intercept_blocks(merge(*args), remat, chains)
 
@@ -119,7 +130,16 @@ def _intercept(model: FunctionalModule, remat: str, chains: bool) -> FunctionalM
 def _probe(
     model: FunctionalModule, loss: LossFn, params: Params, batch: BatchShapes
 ) -> BlockUse:
-    """Feeds the loop with zeros, and sees which parameters the loss still reads."""
+    """Finds out whether the loop could supply the blocks' parameters by itself.
+
+    The loss is traced with a loop that gets zeros in place of those parameters. If the
+    loss still reads the real ones, it uses them outside the loop. The other layers are
+    replaced by zeros once the loop has ended, which reveals those that are needed only
+    after the blocks.
+
+    Raises:
+        NoLoopError: If the blocks cannot be a loop at all.
+    """
     tables = {path.partition("/")[0] for path in model.tables}
     if BLOCKS in tables or BLOCKS not in params:
         raise NoLoopError("they have an `nnx.Embed`, or no parameters")
@@ -133,7 +153,8 @@ def _probe(
         known = set(map(id, jax.tree.leaves((params, zeros))))
 
         def feed(blocks: Sequence[Params]) -> BlockFeed:
-            # A feed would undo what the loss has done to the model's parameters.
+            # Parameters from the loop would replace any changes that the loss has made
+            # to the model's own, so check that it has made none.
             held = jax.tree.leaves(nnx.state(module, nnx.Param))
             are_untouched.append(
                 get_opaque_trace_state(convention="nnx") == level

@@ -1,4 +1,10 @@
-"""Tells a user's PyTorch parts from JAX's, and imports torch only for the former."""
+"""Recognizes a user's PyTorch model or loss, and converts it for training in JAX.
+
+A user may give Diamond a Flax module, a PyTorch module, or a model that `diamondc
+import` has converted, with a loss written in either library. The PyTorch parts are
+wrapped by `torch_parts.py`, and the others pass through unchanged. PyTorch is optional
+and slow to import, so it is imported only where a part may need it.
+"""
 
 import dis
 import functools
@@ -29,13 +35,17 @@ from diamond.runtime.tasks.imported import ImportedModel
 
 
 def is_torch_module(value: object) -> bool:
-    """Whether a value is a `torch.nn.Module`."""
+    """Returns whether a value is a `torch.nn.Module`, without importing PyTorch."""
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(value, torch.nn.Module)
 
 
 def make_plugin_model(term: PluginModel, seed: int) -> Any:
-    """Returns a plugin's function of `rngs`, or its PyTorch module."""
+    """Returns the model of a function that is registered with `@diamond.model`.
+
+    For Flax, that is a function from `rngs` to the module. A registered function that
+    takes no `rngs` is called with PyTorch seeded, and returns its module.
+    """
     if term.takes_rngs or importlib.util.find_spec("torch") is None:
         return term.make_module
     import torch
@@ -46,14 +56,18 @@ def make_plugin_model(term: PluginModel, seed: int) -> Any:
 
 
 def collect_model_files(model: object) -> Mapping[str, bytes]:
-    """Returns what a run keeps of a model in `KEPT_FOLDER`."""
+    """Returns the files of a PyTorch model, such as its graph, that a run stores."""
     if isinstance(model, GraphModule):
         return {GRAPH_FILE: format_model(model.graph_model)}
     return model.files if isinstance(model, ImportedModel) else {}
 
 
 def describe_weights(model: object) -> dict[str, str]:
-    """Returns what processes compare, since each seeds PyTorch at random by default."""
+    """Returns a checksum of a PyTorch module's weights, for processes to compare.
+
+    PyTorch seeds each process at random by default, so their initial weights may
+    differ. The checksum covers the last 64 values of each parameter.
+    """
     if not isinstance(model, GraphModule):
         return {}
     arrays = jax.tree.leaves(nnx.state(model, nnx.Param))
@@ -64,7 +78,10 @@ def describe_weights(model: object) -> dict[str, str]:
 def convert_for_training(
     scheme: Scheme, parts: Any, has_own_data: bool, loss_code: Any
 ) -> Any:
-    """Returns `UserParts` for JAX. `loss_code` is the loss as the user wrote it.
+    """Returns the user's `parts`, with a PyTorch model or loss wrapped for JAX.
+
+    `loss_code` is the loss as the user wrote it, whose code shows its library.
+    `has_own_data` says that the data comes from Python, and so keeps its layout.
 
     Raises:
         ValueError: If the scheme or the optimizer cannot train a PyTorch model.
@@ -80,7 +97,8 @@ def convert_for_training(
         _check_scheme(scheme)
     is_torch_loss = is_torch_module(loss)
     if (is_live or is_imported) and loss is not None and not is_torch_loss:
-        # Never by trying: `.var()` runs in both libraries, with different results.
+        # The loss's library is read from its code, and not found by trying it. A call
+        # such as `.var()` runs in both libraries, with different results.
         packages = _list_packages(loss_code)
         uses_jax = not packages.isdisjoint(("jax", "optax", "flax"))
         is_torch_loss = is_live if uses_jax == ("torch" in packages) else not uses_jax
@@ -133,7 +151,7 @@ def _unwrap(module: Any) -> Any:
 
 
 def _check_scheme(scheme: Scheme) -> None:
-    """Refuses what needs the blocks or the tables of Flax, which a graph has lost."""
+    """Refuses settings that need a model's separate layers, which a graph lacks."""
     words = [term_name(x) for _, x in iter_strategies(scheme, Pipeline, Rows)]
     words += ["remat"] * (scheme.train.remat != "none")
     if words:
@@ -146,7 +164,7 @@ def _check_scheme(scheme: Scheme) -> None:
 def convert_for_inference(
     scheme: Scheme, model: Any, *, has_own_data: bool, has_user_loss: bool
 ) -> GraphModule:
-    """Returns a PyTorch module as it takes the examples of `predict`."""
+    """Wraps a PyTorch module so that it takes the examples of `predict`."""
     from diamond.runtime.tasks.torch_parts import convert_module
 
     has_images = not has_own_data and _has_images(scheme)

@@ -1,7 +1,12 @@
-"""Joins the optimizers of a scheme's groups of parameters into one.
+"""Combines the optimizers of the groups in `train.groups` into one optimizer.
 
-Patterns always see separate blocks, such as `blocks/3/mlp/up/kernel`. A pipeline keeps
-that parameter in a row of `blocks/mlp/up/kernel`, and rows can differ only in `rate`.
+A group selects parameters by patterns of their paths. It can freeze them, give them
+their own optimizer, or multiply their updates by its `rate`.
+
+Patterns always match the paths of separate blocks, such as `blocks/3/mlp/up/kernel`.
+Pipeline parallelism *stacks* the blocks, and keeps that parameter in one row of the
+array `blocks/mlp/up/kernel`. An array has a single optimizer, so its rows can differ
+only in `rate`.
 """
 
 from collections.abc import Callable
@@ -30,7 +35,9 @@ Optimizer: TypeAlias = optax.GradientTransformation
 
 
 class ParamGroups:
-    """The group of each parameter of a model that has `num_stacked` stacked blocks.
+    """The assignment of a model's parameters to their groups.
+
+    `num_stacked` is the number of blocks that a pipeline has stacked, or 0.
 
     Raises:
         LegalityError: If the groups do not fit the model.
@@ -44,7 +51,8 @@ class ParamGroups:
             {format_path(k): x for k, x in jax.tree.leaves_with_path(separate)},
         )
         raise_findings(check_group_paths(train, list(self._shapes)))
-        # By path, one group for a parameter, and one for each row of a stack.
+        # Each path has a list of groups: one for a plain parameter, and one for each
+        # row of a stack.
         self._groups = {path: [find_group(train, path)] for path in self._shapes}
         self._groups |= {path: [Group((), frozen=True)] for path in model.frozen}
         if model.frozen and all(group.frozen for [group] in self._groups.values()):
@@ -70,7 +78,11 @@ class ParamGroups:
             raise_findings([finding])
 
     def _label(self, group: Group) -> int:
-        """Returns the key in saved states: False, True, or 2 and up for other calls."""
+        """Returns the key of a group's optimizer, which checkpoints store.
+
+        The key is False for frozen parameters, True for the default optimizer, and 2 or
+        more for an optimizer that a group names.
+        """
         if group.optimizer is None:
             return not group.frozen
         return 2 + [x.optimizer for x in self._train.groups].index(group.optimizer)
@@ -82,7 +94,7 @@ class ParamGroups:
         )
 
     def partition(self, rest: Optimizer, build: Callable[[Call], Optimizer]) -> Any:
-        """Gives each group its optimizer, and `rest` to those that name none."""
+        """Returns one optimizer that applies each group's own, or else `rest`."""
         parts: dict[Any, Optimizer] = {True: rest, False: optax.set_to_zero()}
         labels = {self._label(group): group for group, *_ in self._groups.values()}
         parts |= {key: build(x.optimizer) for key, x in labels.items() if x.optimizer}
@@ -93,7 +105,7 @@ class ParamGroups:
     def apply_rates(
         self, optimizer: Optimizer, layout: ParamLayout | None
     ) -> Optimizer:
-        """Multiplies the updates by the groups' rates, and keeps the state's form."""
+        """Multiplies an optimizer's updates by the groups' rates, and adds no state."""
 
         def init(params: Params) -> Any:
             if not isinstance(params, dict):
@@ -118,7 +130,7 @@ class ParamGroups:
         return Optimizer(init, update)
 
     def describe(self) -> str:
-        """Returns the section of `explain` that says what each group has."""
+        """Returns the text of `diamondc explain` on each group's parameters."""
         lines = ["groups of parameters"]
         others = {
             Group(()): "others, trained",

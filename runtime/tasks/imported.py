@@ -1,4 +1,8 @@
-"""An imported model, as a factory of modules like those of plugins."""
+"""Represents a model that `diamondc import` has converted from PyTorch.
+
+Like a user's Flax model, it is called with `rngs` to build a module, so the code that
+builds a training task treats both alike.
+"""
 
 import math
 from collections.abc import Mapping
@@ -15,7 +19,15 @@ from diamond.runtime.graphs.module import GraphModule
 
 @dataclass(frozen=True, eq=False, repr=False)
 class ImportedModel:
-    """Makes a module of zeros, into which `start_model` loads the weights."""
+    """A factory of modules with zero weights, which `start_model` then loads.
+
+    Attributes:
+        folder: The converted model's folder, as the user named it.
+        listing: The size and the digest of each file in the folder.
+        files: The contents of all files but the weights.
+        graph_model: The model's graphs of operators, and the shapes of its tensors.
+        about: What the folder says of the model's task, inputs and outputs.
+    """
 
     folder: str
     listing: Listing

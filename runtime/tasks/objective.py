@@ -1,4 +1,11 @@
-"""The loss as a function of a rebuilt module, whether built in or the user's."""
+"""Gives built-in losses and users' losses one form, which also works on model shards.
+
+Tensor and sequence parallelism leave each device with only some of the classes or
+tokens of a model's outputs. A built-in loss can work on such a shard. A user's loss
+expects whole outputs, so it gets a stand-in for the model that selects the device's
+tokens and gathers the outputs. The stand-in also collects the load-balancing penalty of
+a mixture of experts.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -26,11 +33,13 @@ class Objective(NamedTuple):
     """A loss, with what it takes to compute it on one device's shard of a model.
 
     Attributes:
-        loss: Builds `(model, batch) -> loss` for the device groups of a shard.
-        casts: The dtype conversions around it.
-        accepts_shards: Whether it takes a device's own tokens and classes. Any other
-            loss gets whole examples, and the whole outputs for them.
-        may_factor: Whether it takes `FactoredLogits`.
+        loss: Builds the function `(model, batch) -> loss`, given the groups of devices
+            over which the model is sharded.
+        casts: The conversions of parameters, batch and loss for mixed precision.
+        accepts_shards: Whether the loss works on a device's own tokens and classes. Any
+            other loss gets whole examples, and the whole outputs for them.
+        may_factor: Whether the loss accepts `FactoredLogits`, which are the last
+            features and the output matrix before they are multiplied.
     """
 
     loss: Callable[[ModelAxes], LossFn]
@@ -53,7 +62,7 @@ class Objective(NamedTuple):
         return head(features)
 
     def compute(self, module: Any, batch: Batch, axes: ModelAxes = UNSHARDED) -> Any:
-        """Returns the training loss, with the balance term of any experts."""
+        """Returns the training loss, plus any experts' load-balancing penalty."""
         examples, loss = dict(batch), self.loss(axes)
         groups = examples.pop(ROUTING_GROUPS, [None])[0]
         is_plain = axes == UNSHARDED and not isinstance(module, MixtureModule)
@@ -79,7 +88,7 @@ def make_objective(
     inputs: Template = "x",
     num_outputs: int | None = None,
 ) -> Objective:
-    """Returns the objective of `loss`, or without one of `train.loss`.
+    """Returns the objective of the user's `loss`, or else of the built-in `train.loss`.
 
     Args:
         train: Training settings. Under bf16, inputs are rounded but targets are not.

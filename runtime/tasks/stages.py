@@ -1,4 +1,11 @@
-"""Turns the parts of any model, and its loss, into the functions of a pipeline."""
+"""Turns a model and its loss into the three functions that pipeline parallelism runs.
+
+A pipeline needs the computation before the model's repeated blocks (`embed`), that of
+one block (`block`), and the rest up to the loss (`head_loss`). The loss, however, is
+one function that calls the whole model. So it is run with stand-ins for the model: once
+to capture the arguments of that call, a `ModelCall`, and once more with the finished
+outputs.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -19,15 +26,17 @@ from diamond.runtime.tasks.objective import Objective
 
 
 class Stages(NamedTuple):
-    """The parts of a model, which get their weights with each call.
+    """The parts of a model in a pipeline. Each call passes them their weights.
 
     Attributes:
         ends: All layers outside the blocks.
         block: The first block. It computes any block, given that block's parameters.
-        embed: Maps the ends and the `ModelCall` to the input of the first block.
-        head: Maps the ends and the output of the last block to that of the model.
+        embed: Maps the module `ends` and the model's arguments to the input of the
+            first block.
+        head: Maps `ends` and the output of the last block to the model's output.
         find_arguments: Maps the `ModelCall` to what a block gets beside its input.
-        balance: The weight of each block's balance loss, or None without experts.
+        balance: The weight of each block's load-balancing loss in a mixture of experts,
+            or None for other models.
     """
 
     ends: FunctionalModule
@@ -45,11 +54,20 @@ def make_stage_parts(
     axes: ModelAxes,
     statistics_axes: tuple[str, ...] = (),
 ) -> PipelineParts:
-    """Builds them for the device groups `axes`. The loss must call the model once."""
+    """Returns a pipeline's functions, for a loss that calls the model exactly once.
+
+    `remat` says what a block recomputes in the backward pass. `axes` are the groups of
+    devices that shard the model within a stage, and batch statistics are averaged over
+    the mesh axes `statistics_axes`.
+    """
     loss, casts = objective.loss(axes), objective.casts
 
     def run(part: Any, params: Params, variables: Params, batch: Batch, fn: Any) -> Any:
-        """Returns `fn(part)`, in training mode given variables, and their updates."""
+        """Calls `fn` on the module of `part`, and returns its result and variables.
+
+        Variables are state such as batch statistics. With them, the module is in
+        training mode.
+        """
         if variables is None or (fns := part.variables) is None:
             return fn(part.merge(params)), variables
         module = fns.merge(params, variables, batch[EXAMPLE_INDICES], statistics_axes)
@@ -64,7 +82,8 @@ def make_stage_parts(
     def block(params: Params, variables: Params, x: jax.Array, batch: Batch) -> Any:
         arguments = stages.find_arguments(find_model_call(loss, casts.batch(batch)))
         state = casts.params(params), variables, batch
-        # The module is rebuilt inside the checkpoint, so its mutations are outputs.
+        # The module is built inside the recomputed function, so that the changes to its
+        # variables are ordinary outputs.
         y, updated = checkpoint_block(
             lambda x: run(stages.block, *state, lambda m: m(x, *arguments)), remat
         )(x)

@@ -1,4 +1,16 @@
-"""Makes the optimizer of a task, from the scheme's or from one given in Python."""
+"""Builds the optimizer of a run, from `train.optimizer` or from one given in Python.
+
+The optimizer is put together in up to three layers:
+
+1. Each group of parameters gets its own optimizer, or is frozen (`groups.py`).
+2. If a pipeline has stacked the model's blocks into single arrays, an optimizer that
+   expects separate blocks is mapped over them.
+3. The updates are multiplied by the groups' rates.
+
+An optimizer from Python is *opaque*: only tracing it shows what it does. Beside the
+optimizer, `OptimizerTraits` tell the compiler what is known of it, and how to rebuild
+it for sharded parameters or other hyperparameters.
+"""
 
 import functools
 from typing import Any
@@ -42,7 +54,11 @@ def make_optimizer(
     override: optax.GradientTransformation | None,
     num_stacked: int,
 ) -> tuple[optax.GradientTransformation, OptimizerTraits]:
-    """Returns a task's `optimizer` and `optimizer_traits`."""
+    """Returns the optimizer for a model, and its traits.
+
+    `override` is the user's optax optimizer, if any. `num_stacked` is the number of
+    blocks that a pipeline has stacked, or 0.
+    """
     params = trace_init(model.init)
     groups = ParamGroups(train, model, num_stacked)
     has_groups = bool(train.groups or train.adapt or model.frozen)
@@ -105,7 +121,12 @@ def make_optimizer(
 
 
 def expose_optimizer(task: Task, scheme: Scheme) -> Task:
-    """Lets an adaptive period read the rate, and a population set the numbers."""
+    """Adapts a task's optimizer to the settings that need to look into it.
+
+    Muon must leave embedding tables that are sharded by rows to Adam. A period of
+    averaging that follows the learning rate needs the schedule. Population-based
+    training needs hyperparameters that each member can set for itself.
+    """
     rate = find_rate_schedule(scheme)
     traits = task.optimizer_traits
     for _, rows in iter_strategies(scheme, Rows):

@@ -1,7 +1,10 @@
-"""A user's PyTorch module and loss, which are traced when Diamond first calls them.
+"""Wraps a user's PyTorch module and loss, so that JAX can call and differentiate them.
 
-Each form of a call has its own graph: the mode, the tree of the arguments, the values
-of those that are no arrays, and the shapes but for the size of the batch.
+The PyTorch code is traced into a graph of operators when it is first called, and JAX
+then runs that graph. As with `jax.jit`, each form of a call has its own graph. The form
+consists of the mode (training or evaluation), the structure of the arguments, the
+values of those that are not arrays, and the arrays' types and shapes. One graph serves
+all batch sizes, unless the code depends on that size.
 """
 
 import dataclasses
@@ -30,7 +33,10 @@ from diamond.runtime.tasks.loss_probe import ModelCall, ModelCalled
 
 @jax.tree_util.register_pytree_with_keys_class
 class Outputs(dict[str, Any]):
-    """A dataclass of outputs, such as those of `transformers`, and is read alike."""
+    """A model's named outputs as a pytree, such as those of a `transformers` model.
+
+    Like the original, it can be read by key, by attribute or by position.
+    """
 
     def __missing__(self, key: Any) -> Any:
         if isinstance(key, str):
@@ -43,7 +49,7 @@ class Outputs(dict[str, Any]):
         return self[name]
 
     def tree_flatten_with_keys(self) -> Any:
-        """Keeps the order, unlike a dict."""
+        """Flattens the outputs in their own order, where JAX would sort a dict."""
         return [(jax.tree_util.DictKey(k), x) for k, x in self.items()], tuple(self)
 
     @classmethod
@@ -53,7 +59,11 @@ class Outputs(dict[str, Any]):
 
 
 def _to_tree(value: Any) -> Any:
-    """Turns what JAX takes for a leaf into a tree. A cache of attention is dropped."""
+    """Converts dataclasses and mappings among PyTorch's outputs to `Outputs`.
+
+    Other objects that are no tensors, numbers or strings become None. A cache of
+    attention's keys and values is one of those.
+    """
     if dataclasses.is_dataclass(value) or isinstance(value, Mapping):
         fields = value if isinstance(value, Mapping) else vars(value)
         return jax.tree.map(_to_tree, Outputs(fields))
@@ -61,7 +71,10 @@ def _to_tree(value: Any) -> Any:
 
 
 class _Traces:
-    """The graphs of a function of trees, which may use `module`."""
+    """The graphs of a PyTorch function, one for each form in which it is called.
+
+    The function takes and returns pytrees, and may use the tensors of `module`.
+    """
 
     def __init__(self, module: Any, function: Callable[..., Any]) -> None:
         self._module, self._function = module, function
@@ -82,7 +95,8 @@ class _Traces:
         if owner is not None:
             return _fill(result, owner.run_graph(graph, arrays))
         pairs = zip(graph.outputs, run_graph(graph, arrays, {})[0], strict=True)
-        # `describe_call` knows the arrays of a batch by their identity.
+        # An input that is returned unchanged must stay the same object, since
+        # `describe_call` recognizes the arrays of a batch by their identity.
         outputs = [arrays[r.key] if r.kind == "input" else x for r, x in pairs]
         return _fill(result, outputs)
 
@@ -101,7 +115,11 @@ class _Traces:
 
 
 class _LossTraces(_Traces):
-    """Returns a sum divided by a count of the batch as the `Mean` that it is."""
+    """The graphs of a loss, which is returned as a `Mean` if it is a sum over a count.
+
+    The count of valid targets differs between devices and microbatches. A `Mean` keeps
+    the sum and the count apart, so that each is added up before the one division.
+    """
 
     def _trace(self, args: Any, arrays: Any, is_training: bool) -> tuple[Graph, Any]:
         graph, result = super()._trace(args, arrays, is_training)
@@ -116,7 +134,11 @@ class _LossTraces(_Traces):
 
 
 def _find_ratio(graph: Graph, output: int, batch: set[Ref]) -> list[Ref]:
-    """Returns the two sums of a mean such as `cross_entropy` with `ignore_index`."""
+    """Returns the numerator and denominator of an output that divides two sums.
+
+    `cross_entropy` with `ignore_index` is such an output. The result is empty unless
+    the denominator depends on the batch's values and on nothing learned.
+    """
 
     def name(ref: Any) -> str:
         if not isinstance(ref, Ref) or ref.kind != "node":
@@ -139,6 +161,7 @@ def _find_ratio(graph: Graph, output: int, batch: set[Ref]) -> list[Ref]:
 
 
 def _mark(value: Any, kind: Any, arrays: list[Any]) -> Any:
+    """Appends a value of type `kind` to `arrays`, and returns a reference to it."""
     if not isinstance(value, kind):
         return value
     arrays.append(value)
@@ -146,11 +169,14 @@ def _mark(value: Any, kind: Any, arrays: list[Any]) -> Any:
 
 
 def _fill(tree: Any, arrays: Any) -> Any:
+    """Replaces the references that `_mark` left in a tree with `arrays`."""
     return jax.tree.map(lambda x: arrays[x.key] if isinstance(x, Ref) else x, tree)
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False, kw_only=True)
 class _LiveModel(GraphModel):
+    """A model whose graphs are traced on demand, from a PyTorch module in memory."""
+
     traces: _Traces
 
     def call(self, module: Any, args: Any, kwargs: Any) -> Any:
@@ -164,7 +190,7 @@ def convert_module(
 
     Args:
         source: The PyTorch module.
-        seed: That of its dropout.
+        seed: The seed of its dropout.
         has_images: Whether it is called with images whose channels come last.
         wants_logits: Whether to return only `logits` of outputs that have them.
     """
@@ -179,7 +205,8 @@ def convert_module(
     tensors, traces = tracing.describe_tensors(source), _Traces(source, call)
     model = _LiveModel(type(source).__name__, tensors, traces=traces)
     module = GraphModule(model, nnx.Rngs(seed), tracing.read_weights(source))
-    # For `describe_module`, so that a run does not resume with other layers.
+    # `describe_module` records this list, so that a run refuses to resume with other
+    # layers.
     module._layers = " ".join(type(x).__name__ for x in source.modules())  # type: ignore[attr-defined]
     return module
 
@@ -193,7 +220,11 @@ def _compute_logits(model: Any, x: Any) -> Any:
 
 
 class TorchLoss:
-    """A loss in PyTorch, as a function of JAX's model and arrays.
+    """A loss written in PyTorch, as a function of a JAX model and JAX arrays.
+
+    If the model is a PyTorch module too, both are traced as one graph. Otherwise, the
+    loss is traced up to its first call of the model, JAX computes that call, and the
+    loss is traced again with the result, until it returns.
 
     Args:
         loss: A function `(model, batch) -> loss`, or a criterion of `torch.nn`.
@@ -227,7 +258,10 @@ class TorchLoss:
         return self.torch_loss(model, batch)
 
     def _replay(self, batch: Any, outputs: list[Any]) -> Any:
-        """Returns the loss, or its first call of the model that `outputs` lacks."""
+        """Runs the loss, and answers its calls of the model from `outputs` in turn.
+
+        The result is the loss, or else the first call for which there is no output yet.
+        """
         left = list(outputs)
 
         def model(*args: Any, **kwargs: Any) -> Any:
