@@ -1,4 +1,8 @@
-"""`diamond.sweep`: the search of a scheme's `vary` from Python."""
+"""`diamond.sweep`: searches for good hyperparameters from Python.
+
+A scheme's `vary` block lists the settings to search, and their ranges. A *trial* is one
+training run with one choice of their values.
+"""
 
 import functools
 import math
@@ -21,7 +25,7 @@ from diamond.runtime.training.trial import prepare_trials
 
 
 class SweepResult(NamedTuple):
-    """All trials, from the best on, and the best one's run if any has finished."""
+    """All trials with the best first, and the best one's run if any has finished."""
 
     trials: list[Trial]
     best: TrainingResult | None
@@ -40,10 +44,13 @@ def sweep(
     progress: bool = True,
     **parts: Any,
 ) -> SweepResult:
-    """Searches a scheme's `vary` as `diamondc sweep` does, or goes on with that.
+    """Searches the settings in a scheme's `vary`, as `diamondc sweep` does.
 
-    `trials` and `seconds` include earlier calls. `parts` are `model`, `loss`,
-    `optimizer`, `metrics` and `forward`, as for `run`. Their code is not compared.
+    The search is stored in the directory `out`, and another call continues it. The
+    limits `trials` and `seconds` count what earlier calls have used too.
+
+    `parts` are `model`, `loss`, `optimizer`, `metrics` and `forward`, as for `run`. A
+    continued search does not check whether their code has changed.
     """
     scheme, parts["model"] = api._name_model(scheme, parts.get("model"))
     api._issue_warnings(verify_scheme(scheme))

@@ -1,7 +1,9 @@
-"""The one table of what runs where, which docs/reference/support.md prints.
+"""Says which features work with which engines and commands, in one table.
 
-A *need* is something in a valid scheme that a *runner*, an engine or a command, must
-provide for. A runner asks the table once, and names no feature itself.
+A *runner* is an engine or a command that executes a scheme, the user's declaration of a
+run. A *need* is a feature of a valid scheme that not every runner may provide, such as
+differential privacy. A runner calls `check_support` once, and has no list of features
+of its own. docs/reference/support.md is generated from the same table.
 """
 
 from enum import Enum
@@ -25,7 +27,7 @@ RUNNERS = {
 
 
 class Need(Enum):
-    """A row of the table. Its value names it in messages."""
+    """A feature that has a row in the table. Its value names it in messages."""
 
     SUMS = "learning by sums"
     POPULATION = "a population"
@@ -43,7 +45,11 @@ class Need(Enum):
 
 
 class Cell(NamedTuple):
-    """A verdict, its reason, which may name the `{model}`, and what works instead."""
+    """Whether one feature works with one runner, why not, and what to do instead.
+
+    "warns" means that it works in part, "not yet" that it is not built, and "never"
+    that it has no meaning there. In `reason`, `{model}` stands for the model's name.
+    """
 
     verdict: Literal["works", "warns", "not yet", "never"]
     reason: str = ""
@@ -57,7 +63,8 @@ _ADAPTIVE = {
     "compile mesh reference compare sweep": WORKS,
     "plan": Cell("not yet", "its cost in steps is unknown", "add it after planning"),
 }
-# A key names one or more runners. No cell has a default, so that none is forgotten.
+# A key lists one or more runners, separated by spaces. There is no default, so each row
+# must decide on every runner.
 SUPPORT = {
     Need.SUMS: {
         "mesh serve sweep": WORKS,
@@ -161,7 +168,7 @@ def list_needs(scheme: Scheme) -> list[Need]:
 
 
 def get_cell(need: Need, runner: str) -> Cell:
-    """Returns the one cell of a row that names a key of `RUNNERS`."""
+    """Returns the table's cell for a need and a runner, which is a key of `RUNNERS`."""
     [cell] = [cell for key, cell in SUPPORT[need].items() if runner in key.split()]
     return cell
 

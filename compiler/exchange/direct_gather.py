@@ -1,11 +1,13 @@
 """Compiles a step so that its small all-gathers between CPUs take one hop.
 
-gloo passes an all-gather around a ring, which costs N - 1 round trips. XLA's all-to-all
-posts all its sends and receives at once, so one whose rows are N copies of the operand
-delivers the same bytes after one. `plan/transports.py` says when that is faster.
+gloo, the library of collectives between CPU processes, passes an all-gather around a
+ring of N devices, which costs N - 1 hops in turn. XLA's all-to-all posts all its sends
+and receives at once, so one whose rows are N copies of the operand delivers the same
+bytes after one hop. `plan/transports.py` says when that is faster.
 
-Only the lowering differs. A traced step has the same all-gathers wherever it runs, so
-plans, derivatives and islands know nothing of this.
+The replacement happens only when the traced step is lowered to XLA. The trace has the
+same all-gathers wherever it runs, so no code that analyzes, differentiates or splits it
+is affected.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +27,7 @@ from diamond.compiler.plan.transports import is_gathered_directly
 def compile_with_direct_gathers(
     traced: jax.stages.Traced, mesh: Mesh | AbstractMesh, axes: Sequence[MeshAxis]
 ) -> jax.stages.Compiled:
-    """Like `compile_traced`, for a program over the `axes` of a plan."""
+    """Compiles a traced step, with all-to-alls in place of gloo's small all-gathers."""
     is_on_cpus = isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu"
     if not is_on_cpus or not uses_gloo():
         return compile_traced(traced, mesh)
@@ -49,5 +51,6 @@ def _gather(x: jax.Array, axis: MeshAxis, dim: int, is_tiled: bool) -> jax.Array
     with jax.named_scope(DIRECT_GATHER):
         copies = jnp.concatenate([x] * axis.size, dim)
         gathered = jax.lax.all_to_all(copies, axis.name, dim, dim, tiled=True)
-    # XLA could fuse the joining of the rows into a sum over them, and round otherwise.
+    # Without the barrier, XLA could fuse the gathered rows into a later sum over them,
+    # which would round differently.
     return jnp.asarray(jax.lax.optimization_barrier(gathered))

@@ -1,7 +1,13 @@
-"""Runs the segments of a member's update in turns, under `offload = optimizer`.
+"""Updates a replica layer by layer, when its optimizer state lives in host memory.
 
-A value belongs to a layer if it derives from that layer's optimizer state and no other.
-It is computed in the layer's turn, and waits in host memory for any later segment.
+A replica that runs in a process of its own has its update cut into *segments* at the
+points where it communicates (`split_jaxpr.py`). Under `offload = optimizer`, each
+segment is cut again into *turns*: programs that run one after another, each with only
+one layer's optimizer state on the device (`offload/turns.py`).
+
+A value belongs to a layer if it derives from that layer's optimizer state and from no
+other layer's. Such a value is computed in the layer's turn, and waits in host memory if
+a later segment needs it.
 """
 
 from collections.abc import Callable
@@ -20,7 +26,10 @@ from diamond.compiler.step.context import StepContext
 
 
 def locate_layers(context: StepContext, state: Any) -> dict[str, list[int]]:
-    """Returns the positions of each layer's leaves in host memory, in turn."""
+    """Returns where each layer's optimizer state lies among the state's leaves.
+
+    The layers are in the order of their turns. Without offloading, the result is empty.
+    """
     if not (names := name_layers(context.plan)):
         return {}
     layers = jax.tree.unflatten(jax.tree.structure(context.specs.owned), names)
@@ -31,7 +40,13 @@ def locate_layers(context: StepContext, state: Any) -> dict[str, list[int]]:
 
 
 class SegmentTurns:
-    """Compiles parts of `body`, whose first inputs and whose outputs are a state."""
+    """Compiles the segments of an update as one turn for each layer.
+
+    Args:
+        body: The traced update, whose first inputs and whose outputs are the state.
+        leaves: The result of `locate_layers`.
+        mesh: The replica's devices.
+    """
 
     def __init__(self, body: Jaxpr, leaves: dict[str, list[int]], mesh: Mesh) -> None:
         self._names, self._mesh = list(leaves), mesh
@@ -46,7 +61,12 @@ class SegmentTurns:
     def compile(
         self, run: Any, jaxpr: Jaxpr, specs: Any, num_waiting: int, num_donated: int
     ) -> Callable[..., Any]:
-        """Returns `run` in turns. Its first `num_waiting` outputs are intermediate."""
+        """Returns a function that computes the segment `run` in turns.
+
+        `jaxpr` is the segment's trace, and `specs` has the shardings of its inputs and
+        outputs. The first `num_waiting` outputs are kept for later segments, and the
+        first `num_donated` inputs may be overwritten.
+        """
         layers, mesh = self._layers, self._mesh
         outputs: Any = [v if isinstance(v, Var) else None for v in jaxpr.outvars]
         owned = [v for v in list_defined_vars(jaxpr.eqns) if v in layers]

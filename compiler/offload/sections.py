@@ -1,4 +1,11 @@
-"""Cuts a function of a whole model, such as its loss, on both sides of the blocks."""
+"""Cuts a function of a whole model, such as its loss, before and after the blocks.
+
+The blocks are the model's repeated layers. Under `offload = parameters`, they are
+brought to the device one at a time, so the loss is needed as three separate functions:
+the part before the blocks, one block, and the part after them. The model's code offers
+no such cuts. So the function is traced with a single block, whose input and output are
+marked, and the trace is opened at the marks.
+"""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -28,11 +35,14 @@ def refuse_offload(reason: str) -> ValueError:
 
 
 class Sections:
-    """The parts of `function` up to the blocks, in one block, and after them.
+    """The parts of `function` before the blocks, in one block, and after the blocks.
 
-    Each section traces all of `function`, with zeros for what it is not given. The rest
-    is dead code. `layers` are parameters and variables by name, with a single block
-    under `blocks`. `x` lists the arrays between two blocks, of all calls of the model.
+    Each section traces all of `function`, with zeros for what it is not given. Whatever
+    the section's result does not need is dead code, which the compiler removes.
+
+    In all methods, `layers` holds parameters and variables by name, with a single block
+    under `blocks`. `x` lists the arrays that pass from one block to the next, for every
+    call that `function` makes to the model.
     """
 
     def __init__(
@@ -67,7 +77,11 @@ class Sections:
             )
 
     def _call(self, layers: Params, entries: Tree, exits: Tree, batch: Batch) -> Any:
-        """Returns what reaches the two cuts and the end, given what leaves the cuts."""
+        """Returns the first block's input, a block's output, and the function's result.
+
+        The block reads `entries` instead of its real input, and the code after the
+        blocks reads `exits` instead of their real output. None stands for zeros.
+        """
         marks = []
 
         def mark(x: jax.Array, name: str) -> Any:
@@ -109,7 +123,7 @@ class Sections:
 
 
 def select_block(tree: Params, index: int) -> Params:
-    """Returns the `layers` of `Sections` with the given block."""
+    """Returns a model's tree with only the block at `index`, as `Sections` takes it."""
     return {**tree, BLOCKS: tree.get(BLOCKS, {}).get(str(index), {})}
 
 

@@ -1,4 +1,9 @@
-"""Counts the steps of periodic events, without visiting those of a run."""
+"""Counts the steps at which periodic events occur, without looping over a run.
+
+An event that repeats every few steps, such as an averaging of the replicas, is a
+`range` of steps. A run may have millions of steps, so ranges are combined by
+arithmetic.
+"""
 
 import math
 

@@ -1,4 +1,4 @@
-"""A step that is traced without devices, from which work and memory are estimated."""
+"""Traces a training step from shapes alone, to estimate its work and its memory."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from diamond.compiler.step.context import StepFn
 
 
 class AbstractStep:
-    """A step as one `jaxpr`, without dead code."""
+    """A training step as a `jaxpr`, JAX's traced program, without dead code."""
 
     def __init__(self, step: StepFn, state: Any, batch: Any) -> None:
         jaxpr = jax.make_jaxpr(step)(state, batch).jaxpr
@@ -19,11 +19,12 @@ class AbstractStep:
         self._num_leaves = len(jax.tree.leaves(state))
 
     def estimate_temporaries(self, plan: Plan, is_on_cpu: bool) -> list[MemoryItem]:
-        """Returns what the step adds to `plan.memory`."""
+        """Returns the step's peak temporary memory, beyond what `plan.memory` lists."""
         jaxpr = self.jaxpr
-        # The state is donated. Its leaves come first in the inputs and the outputs.
-        # On an accelerator, one kernel writes all new state of a parameter, so no old
-        # state is copied.
+        # The new state reuses the buffers of the old, whose leaves come first in the
+        # inputs and the outputs. A CPU may have to copy an old value that is still
+        # needed. On an accelerator, one kernel writes all new state of a parameter, so
+        # no old state is copied.
         donated = jaxpr.outvars[: self._num_leaves] if is_on_cpu else []
         aliases = list(zip(donated, jaxpr.invars, strict=False))
         # The peak includes the gradients, which the plan already lists.

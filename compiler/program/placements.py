@@ -1,4 +1,10 @@
-"""The executables for each place where a plan can keep its state between steps."""
+"""Chooses how a step is compiled and run, by where its state lives between steps.
+
+The state normally stays on the devices. With `offload`, the optimizer's state, or the
+parameters too, stay in host memory. Embedding tables that are sharded by rows need
+their own handling, on the devices or on the host. Each case has its own class of
+`Executables`, which holds the compiled programs of a step.
+"""
 
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.executables import Executables
@@ -7,7 +13,11 @@ from diamond.compiler.program.row_executables import HostRowExecutables, RowExec
 
 
 def choose_executables(plan: Plan) -> type[Executables]:
-    """Returns the class that runs a plan's steps, unless they overlap on twins."""
+    """Returns the class that compiles and runs a plan's steps.
+
+    A plan whose delayed averages are computed on extra CPU devices, called twins, has
+    another class, which the caller chooses.
+    """
     if plan.offload != "none":
         is_streamed = plan.offload == "parameters"
         return StreamedExecutables if is_streamed else OffloadedExecutables

@@ -1,4 +1,9 @@
-"""Keeps layers apart where a step would join them, so that they can take turns."""
+"""Exchanges each layer's values separately, so that layers can be offloaded.
+
+With `offload`, state lives in host memory and visits the device one layer at a time, in
+that layer's *turn*. Replicas normally pack all their tensors into shared messages,
+which would need all layers on the device at once.
+"""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -13,16 +18,20 @@ from diamond.dsl.legality.layers import get_layer_name
 
 
 def name_layers(plan: Plan) -> list[str]:
-    """Returns the layer with which each tensor takes its turn, if any does."""
+    """Returns the name of each tensor's layer, or nothing without `offload`."""
     tensors = plan.tensors if plan.offload != "none" else ()
-    # A stage's blocks lie in one array for each kind of weight, which is copied whole.
+    # A pipeline stage stacks its blocks in one array for each kind of weight. Such an
+    # array is copied whole, and so counts as a layer of its own.
     return [t.path if t.is_stacked else get_layer_name(t.path) for t in tensors]
 
 
 def mix_by_layer(mixer: Mixer, plan: Plan, indices: Sequence[int]) -> Mixer:
-    """Gives each offloaded layer its own messages, and its state under its name.
+    """Wraps a mixer, which averages over replicas, so that it runs once per layer.
 
-    The means stay the same, since no block or tile of a codec spans two tensors.
+    Each layer gets its own messages, and its own state under its name. `indices` are
+    the positions in `plan.tensors` of the tensors that the mixer gets.
+
+    The means stay the same, since compression never groups values of different tensors.
     """
     if plan.offload != "parameters":
         return mixer

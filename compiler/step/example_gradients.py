@@ -2,9 +2,12 @@
 
     total = sum_i w_i g_i min(1, C / |g_i|)
 
-The gradient of one example is traced and then mapped over a chunk of examples, so no
-example can affect another's. Where a leaf of it is only a product A^T B of activations
-A `[T, m]` and cotangents B `[T, n]`, as in any dense layer, the product is not formed:
+Here g_i is the gradient of example i, w_i its weight, and C the bound on its norm, as
+in differentially private SGD. The gradient of one example is traced and then mapped
+over a chunk of examples, so no example can affect another's. A *leaf* is the gradient
+of one parameter array. Where a leaf is only a product A^T B of the layer's inputs A
+`[T, m]` and output gradients B `[T, n]` at T positions, as in any dense layer, the
+product is not formed:
 
     |A^T B|^2 = <A A^T, B B^T>          sum_i c_i A_i^T B_i = [c A]^T [B]
 
@@ -29,7 +32,8 @@ from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.step.task import Batch
 
-# What the gradients of a chunk may take: about a CPU's cache, or enough to fill a GPU.
+# The gradients of a chunk may take this many bytes: about a CPU's cache, or enough to
+# keep a GPU busy.
 CPU_CHUNK_BYTES, CHUNK_BYTES = 2**19, 2**28
 _MOVES = ("transpose", "reshape", "squeeze")
 _COPIES = ("convert_element_type", "copy", "optimization_barrier")
@@ -67,7 +71,7 @@ class _Product(NamedTuple):
         return [product if small is a else product.T]
 
     def to_leaf(self, matrix: jax.Array) -> jax.Array:
-        """Turns `[m, n]` into the leaf."""
+        """Rearranges a product of shape `[m, n]` into the shape of the parameter."""
         x = matrix.reshape(self.dot.outvars[0].aval.shape)  # type: ignore[attr-defined]
         for move in self.moves:
             x = move.primitive.bind(x, **move.params)
@@ -75,7 +79,7 @@ class _Product(NamedTuple):
 
 
 def _find_product(atom: Any, producers: Mapping[Any, core.JaxprEqn]) -> _Product | None:
-    """Returns the product that a value is, if it is a plain one."""
+    """Returns the matrix product of which a traced value is a rearrangement, if any."""
     moves: list[core.JaxprEqn] = []
     while is_var(atom) and (equation := producers.get(atom)):
         name = equation.primitive.name
@@ -92,7 +96,11 @@ def _find_product(atom: Any, producers: Mapping[Any, core.JaxprEqn]) -> _Product
 def _factor_gradient(
     gradient: Callable[[Batch], Leaves], example: Batch
 ) -> tuple[Callable[[Batch], list[Leaves]], list[_Product | None]]:
-    """Returns a function that gives each leaf as `[A, B]` or whole, and which is so."""
+    """Returns a function that computes an example's gradient in factored form.
+
+    That function gives each leaf as its factors `[A, B]`, or as a list of one array.
+    The second result has each leaf's `_Product`, or None if the leaf is no product.
+    """
     traced = jax.make_jaxpr(gradient)(example)
 
     def run_inlined(example: Batch) -> Sequence[jax.Array]:
@@ -121,7 +129,7 @@ def _factor_gradient(
 
 
 def _square_norm(factors: Leaves) -> jax.Array:
-    """Returns the square of a leaf's norm, or for rounding's sake slightly more."""
+    """Returns a leaf's squared norm, raised slightly to cover rounding errors."""
     first, *rest = (jnp.sum(x * x) for x in factors)
     if not rest:
         return first

@@ -2,9 +2,11 @@
 
     g = sum_i w_i g_i min(1, C / |g_i|) + s C z,      z standard normal
 
-A device computes this before any collective. Beside the examples, its batch brings the
-weights w_i, which are 0 for padding, the scale s, and the secret key of z. So the step
-knows nothing of budgets or samples; `runtime/privacy/` chooses all three.
+Here g_i is the gradient of example i, and C the bound on its norm. A device computes g
+before it communicates anything. Beside the examples, its batch brings the weights w_i,
+which are 0 for padding, the noise scale s, and the secret key of z. `runtime/privacy/`
+chooses all three, so the step knows nothing of the privacy budget or of how examples
+are sampled.
 
 Nothing else that depends on the examples leaves the step: its loss is always 0.
 
@@ -58,7 +60,8 @@ def make_secret_shapes(plan: Plan, examples: BatchShapes) -> dict[str, Any]:
         WEIGHTS: jax.ShapeDtypeStruct((rows,), np.float32),
         NOISE_SCALES: jax.ShapeDtypeStruct((rows,), np.float32),
         KEYS: jax.ShapeDtypeStruct((rows, KEY_WORDS), np.uint32),
-        # Secret too, since a row's position depends on which other rows were drawn.
+        # The examples' indices are secret too, since a row's position depends on which
+        # other rows were drawn.
         EXAMPLE_INDICES: jax.ShapeDtypeStruct((rows,), np.uint32),
     }
 
@@ -125,7 +128,8 @@ class PrivateModel(ShardedModel):
             return jax.tree.unflatten(treedef, by_index.values())
 
         def loss(values: Leaves, example: Batch) -> Any:
-            # A loop over blocks would hide the products that their gradients are.
+            # Inside a loop over the model's blocks, `sum_clipped_gradients` could not
+            # see which gradients are matrix products.
             with configure_loop(LoopSettings(is_enabled=False)):
                 return example_loss(with_trained(values, leaves), variables, example)
 

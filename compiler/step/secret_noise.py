@@ -1,7 +1,9 @@
-"""Gaussian noise from a secret 256-bit key, expanded by ChaCha20.
+"""Draws the Gaussian noise of differential privacy from a secret 256-bit key.
 
-The keys of `jax.random` have 64 bits, and its normal samples in fp32 end at 5.3 sigma.
-Here a sample takes 64 bits of the key stream: a sign, and the probability of its tail.
+`jax.random` does not suit this purpose: its keys have only 64 bits, and its normal
+samples in fp32 end at 5.3 sigma. Here the cipher ChaCha20 expands the key into a stream
+of random bits. A sample takes 64 of them: one for its sign, and 63 for a tail
+probability, which the normal quantile function turns into its magnitude.
 
 References: Y. Nir and A. Langley, ChaCha20 and Poly1305 for IETF Protocols, RFC 8439.
 """
@@ -41,7 +43,8 @@ def expand_key(key: jax.Array, num_blocks: int) -> jax.Array:
         '0xade0b876'
     """
     words = jnp.concatenate([_CONSTANTS, key, jnp.zeros(4, jnp.uint32)])
-    # Row by row, the start is never stored as a whole.
+    # The initial state is built as four broadcast rows, so that it is never stored in
+    # full.
     shape = 4, num_blocks
     a, b, c, d = (jnp.broadcast_to(x[:, None], shape) for x in jnp.split(words, 4))
     counters = (jnp.arange(4) == 0)[:, None] * jnp.arange(num_blocks, dtype=jnp.uint32)

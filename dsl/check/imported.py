@@ -1,4 +1,8 @@
-"""Tells whether a folder is one that `diamondc import` wrote, without reading it."""
+"""Checks that the folder of `model imported` has the files of `diamondc import`.
+
+That command converts a PyTorch model to a folder that Diamond can train. Only the
+files' presence is checked here, and none is read, so that checking stays instant.
+"""
 
 import os
 import shlex
@@ -14,14 +18,14 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 
 def advise_import(name: str) -> str:
-    """Returns the way from a folder of `transformers` or timm to a scheme."""
+    """Returns advice on how to import and use a folder of `transformers` or timm."""
     to = f"{Path(name).name}-imported"
     command = shlex.join(["diamondc", "import", name, "--to", to])
     return f'run `{command}`, and write `model imported {{ folder = "{to}" }}`'
 
 
 def find_import_problem(root: Path, name: str) -> tuple[str, str] | None:
-    """Says what a folder lacks and what to do, or returns None."""
+    """Returns what is wrong with an imported folder and what to do, or None."""
     if reason := find_path_problem(name):
         return f"`{name}` {reason}", advise_path(name, "a folder")
     missing = [x for x in REQUIRED_FILES if not os.path.lexists(root / name / x)]
@@ -36,7 +40,11 @@ def find_import_problem(root: Path, name: str) -> tuple[str, str] | None:
 
 
 def check_imported_files(scheme: Scheme, root: Path) -> Iterator[Finding]:
-    """Only warns, since a site may check a scheme before it has the model."""
+    """Warns if the folder of an imported model is missing or incomplete.
+
+    It is no error, since a participant in a run between machines may check the scheme
+    before it has received the model.
+    """
     if (name := get_folder(scheme.model)) and (
         found := find_import_problem(root, name)
     ):

@@ -1,4 +1,10 @@
-"""Reads the file in which a site describes its data."""
+"""Reads the file in which a site describes its own data.
+
+A *site* is one holder of data in a run between several, such as a hospital. Its table
+may use other column names, codes or units than the shared scheme expects. The site
+describes those differences in a file with a single `site` block, written in the same
+language as a scheme.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -67,7 +73,8 @@ def _find_problems(
         yield f"{name} has both codes and a unit", "give the numbers in `codes`"
     if not (column.factor and column.divisor):
         yield f"the `factor` or `divisor` of {name} is 0", "give the ratio of the units"
-    # Kept values stay text, and among decimal commas 1.125 would be read as 1,125.
+    # With `others = keep`, the column stays text and is parsed later. In a file with
+    # decimal commas, a fraction such as 1.125 would then be read as 1125.
     numbers = (code.name for code in column.codes if isinstance(code.name, float))
     if column.others == "keep" and any(number % 1 for number in numbers):
         advice = "quote it, with the decimal mark of the file"

@@ -1,4 +1,10 @@
-"""Legality rules for the settings that choose a table's rows, inputs and levels."""
+"""Legality rules for the settings that choose a table's rows, inputs and levels.
+
+Together these settings define a study's *cohort*. For example, `where` filters the
+rows, and `levels` orders the values of a category. Several of them work only with
+models that *learn by sums*, such as regressions, which are fitted from sums over all
+rows and not by gradient descent.
+"""
 
 import datetime
 from collections.abc import Iterator
@@ -15,7 +21,10 @@ from diamond.dsl.vocabulary.tables import MODELS
 
 
 def check_cohort(scheme: Scheme) -> Iterator[Finding]:
-    """Checks a table's terms, and that the model and a `key` can do with them."""
+    """Checks these settings by themselves, and against the model and a table's `key`.
+
+    A `key` joins the columns that different parties hold about the same rows.
+    """
     table, entry = scheme.data, find_model_entry(scheme.model)
     if not isinstance(table, Table):
         return
@@ -30,7 +39,7 @@ def check_cohort(scheme: Scheme) -> Iterator[Finding]:
         message = "`may_differ` has no meaning unless sites have files of their own"
         advice = "remove it, or set `partition = files`"
         yield Finding("D178", message, ("data", "may_differ"), help=advice)
-    # A model that learns by sums may yet come from Python.
+    # A scheme without a model gets one from Python later, which may learn by sums.
     has_gradients = scheme.model is not None and entry.regime.has_gradients
     if table.scale == "limits" and entry.name and not has_gradients:
         message = "`scale = limits` has no meaning for a model that learns by sums"

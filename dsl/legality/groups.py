@@ -1,4 +1,10 @@
-"""Legality rules for `train.groups`."""
+"""Legality rules for `train.groups`, which train some parameters differently.
+
+A group selects parameters by patterns of their paths, and each parameter belongs to the
+first group that matches it. A group can freeze its parameters, initialize them anew, or
+give them their own optimizer or rate. `check_group_paths` needs the parameters' paths,
+so it runs only once the model is built.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -39,7 +45,11 @@ def check_groups(scheme: Scheme) -> Iterator[Finding]:
 def check_group_optimizers(
     rule: Callable[[Scheme], Iterator[Finding]], scheme: Scheme
 ) -> Iterator[Finding]:
-    """Applies a rule about `train.optimizer` to the optimizer of each group."""
+    """Applies a rule about `train.optimizer` to the optimizer of each group.
+
+    The rule sees a scheme with the group's optimizer in that place. Only the findings
+    that point at the optimizer are kept, and they are moved to the group.
+    """
 
     def move(path: SchemePath, index: int) -> SchemePath:
         is_moved = path[:2] == ("train", "optimizer")

@@ -1,7 +1,10 @@
 """Legality rules for `allreduce(masked = true)`.
 
-Masks hide what sites add up, and nothing else. These rules refuse every setting under
-which a site would send its own values in another way, or a sum would be formed twice.
+With this setting, each *site*, or holder of data, adds random masks to what it sends.
+The masks cancel in the sum over all sites, so only that sum is revealed (secure
+aggregation). They hide nothing that is sent in another way. These rules therefore
+refuse every setting under which a site would send its own values outside a sum, or
+under which the difference of two sums would reveal them.
 """
 
 import re
@@ -31,7 +34,7 @@ _Conflict = tuple[str, SchemePath, str]  # the reason, its place and a way out
 
 
 def check_masks(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects whatever would void the masks."""
+    """Rejects settings that would reveal a single site's values despite the masks."""
     masked = [phase for phase, term in iter_phases(scheme, AllReduce) if term.masked]
     for phase in masked:
         if phase.axis != scheme.mesh[0].name or scheme.mesh[0].size == 1:
@@ -64,7 +67,7 @@ def check_masks(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_roster(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects a policy's `roster` that no sites can have."""
+    """Rejects a malformed `roster`, the code by which a policy names its partners."""
     roster = scheme.policy.roster if scheme.policy else None
     if roster is not None and not _ROSTER.fullmatch(roster):
         yield Finding(
@@ -79,7 +82,11 @@ def check_roster(scheme: Scheme) -> Iterator[Finding]:
 def check_masked_traffic(
     scheme: Scheme, traffic: Sequence[tuple[str, Sequence[str]]]
 ) -> Iterator[Finding]:
-    """Rejects collectives between the sites, given by scope and axes, in a gradient."""
+    """Rejects a model or loss that itself communicates between masked sites.
+
+    `traffic` lists the collectives in the gradient's computation, each by its name and
+    its mesh axes. Batch normalization across sites is one example.
+    """
     axis = scheme.mesh[0].name if is_masked(scheme) else ""
     if scopes := [scope for scope, axes in traffic if axis in axes]:
         yield Finding(
@@ -94,6 +101,7 @@ def check_masked_traffic(
 
 
 def _iter_site_segments(scheme: Scheme) -> Iterator[Segment]:
+    """Yields the ranges of steps in which the sites' way to exchange stays the same."""
     segments = iter_segments(scheme, *CLAUSES)
     return (segment for segment in segments if segment.axis == scheme.mesh[0].name)
 
@@ -130,7 +138,10 @@ def _iter_clause_conflicts(scheme: Scheme) -> Iterator[_Conflict]:
 
 
 def _iter_differing_models(scheme: Scheme) -> Iterator[_Conflict]:
-    """An evaluation of models that differ needs each site's own."""
+    """Yields the settings under which the sites' models differ when evaluated.
+
+    Such an evaluation would need each site's own model, which the masks must hide.
+    """
     train, need = scheme.train, "so an evaluation would need each site's own model"
     for segment in _iter_site_segments(scheme):
         phase, period = segment.consistency, segment.period or 1
@@ -151,6 +162,7 @@ def _iter_differing_models(scheme: Scheme) -> Iterator[_Conflict]:
 
 
 def _iter_plain_statistics(scheme: Scheme) -> Iterator[_Conflict]:
+    """Yields the settings under which a site would send statistics without a mask."""
     loss = scheme.train.loss
     is_balanced = isinstance(loss, CrossEntropy) and loss.weights == "balanced"
     if is_balanced and has_private_files(scheme):

@@ -10,7 +10,11 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 
 def check_inference(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects settings that exclude each other, and clusters that are cut apart."""
+    """Rejects conflicting options of a regression, and clusters that span sites.
+
+    At most one of `l2`, `firth` and non-classical `errors` may be set. Clustered errors
+    need all rows of a cluster at one site, the holder of those rows.
+    """
     model, data = scheme.model, scheme.data
     if isinstance(model, PluginSums):  # Its settings mean what its author likes.
         return

@@ -1,8 +1,9 @@
 """Legality rules for robust means, such as `allreduce(reduce = clipped)`.
 
-A robust mean is of no use if a faulty member's numbers also reach the others through a
-plain one. These rules refuse each setting that would open such a way. What concerns
-only served runs is in `dsl/support.py`.
+A robust mean lets the replicas along a mesh axis, its *members*, withstand a few faulty
+ones that send arbitrary values. It is of no use if a faulty member's numbers also reach
+the others through a plain mean. These rules refuse each setting that would open such a
+way.
 """
 
 from collections.abc import Iterator, Mapping
@@ -40,7 +41,7 @@ def _label(phase: ClausePhase) -> PathLabel:
 
 
 def check_faulty(scheme: Scheme) -> Iterator[Finding]:
-    """Requires a robust mean for `faulty`, and sound members to be the majority."""
+    """Checks that `faulty` has a robust mean, and that most members are sound."""
     for phase, term in iter_phases(scheme, AllReduce):
         path, least = (*phase.path, "faulty"), 2 * term.faulty + 1
         if not term.is_robust:
@@ -74,7 +75,7 @@ def check_faulty(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_robust_clauses(scheme: Scheme) -> Iterator[Finding]:
-    """Checks the codec and the rule of each axis while it has a robust mean."""
+    """Checks the compression and consistency that are active beside a robust mean."""
     for segment in iter_segments(scheme, *CLAUSES):
         term = segment.centralization.term
         if isinstance(term, AllReduce) and term.is_robust:
@@ -122,7 +123,11 @@ def _check_agreement(segment: Segment, train: Train) -> Iterator[Finding]:
 def _iter_disagreements(
     segment: Segment, train: Train
 ) -> Iterator[tuple[SchemePath, str]]:
-    """Yields each setting that reads the replicas between exchanges, and a way out."""
+    """Yields each setting that reads the replicas between exchanges, and a way out.
+
+    Between exchanges the replicas differ, so whatever reads the model then, such as an
+    evaluation, takes their plain mean.
+    """
     phase, rule = segment.consistency, segment.consistency.term
     if not isinstance(rule, Local):
         return

@@ -1,4 +1,9 @@
-"""Legality rules for times to an event, and for the summaries of a cohort."""
+"""Legality rules for survival analysis and for descriptive statistics.
+
+They cover the models `cox`, `kaplan_meier` and `describe`. A regression's setting
+`also` lists further models to compute from the same rows, and the rules apply to those
+too.
+"""
 
 from collections.abc import Iterator
 
@@ -12,7 +17,7 @@ MAX_TIMES = 20_000  # of a curve: days for over 50 years
 
 
 def check_survival(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that the table suits the model, and each of its `also`."""
+    """Checks that the table suits the model, and each further model in `also`."""
     table = scheme.data if isinstance(scheme.data, Table) else Table("")
     main, seen = find_model_entry(scheme.model), set()
     for part in (scheme.model, *get_also(scheme.model)):

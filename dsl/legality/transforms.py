@@ -1,4 +1,4 @@
-"""Legality rules for the `terms` of a regression."""
+"""Legality rules for a regression's `terms`, such as splines and interactions."""
 
 import itertools
 from collections.abc import Iterator, Sequence
@@ -10,7 +10,7 @@ from diamond.dsl.vocabulary.transforms import Bands, Interaction, Spline
 
 
 def check_terms(scheme: Scheme) -> Iterator[Finding]:
-    """Rejects terms that define no columns, or others than they seem to."""
+    """Rejects terms that are malformed, or that a setting of the data would distort."""
     for message, advice in _iter_faults(scheme):
         yield Finding("D179", message, ("model", "terms"), help=advice)
 
@@ -36,5 +36,6 @@ def _iter_faults(scheme: Scheme) -> Iterator[tuple[str, str]]:
 
 
 def _rise(values: Sequence[float], min_count: int) -> bool:
+    """Returns whether there are at least `min_count` values, strictly increasing."""
     pairs = itertools.pairwise(values)
     return len(values) >= min_count and all(low < high for low, high in pairs)

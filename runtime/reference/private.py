@@ -1,12 +1,15 @@
-"""The gradient of a differentially private step, one example after another.
+"""NumPy reference for the gradient of a differentially private step (DP-SGD).
 
-For a device with the examples i, their weights w_i, the scale s and the key k:
+It takes one example after another, to check the compiled step of
+`compiler/step/private.py`. For a device whose examples have the gradients g_i and the
+weights w_i, with the clipping norm C, the noise scale s and the secret key k:
 
     g = sum_i w_i g_i min(1, C / |g_i|) + s C z(k)
 
-An example whose gradient is not finite counts as zero. z(k) reads ChaCha20's key stream
-as blocks of 16 words. Words j and j + 8 of every block, j = 0 first, give a sample: the
-lowest bit of word j is its sign, and the 63 other bits the probability of its tail.
+An example whose gradient is not finite counts as zero. The standard normal noise z(k)
+reads ChaCha20's key stream as blocks of 16 words. Words j and j + 8 of every block, j =
+0 first, give a sample: the lowest bit of word j is its sign, and the 63 other bits the
+probability of its tail.
 """
 
 import functools
@@ -35,7 +38,7 @@ from diamond.runtime.reference.vectors import Array, Tree, Vector, flatten, walk
 
 
 def sample_normal(key: Array, size: int) -> Vector:
-    """Returns z(key)."""
+    """Returns `size` standard normal samples z(key), from a library's ChaCha20."""
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 
     cipher = Cipher(algorithms.ChaCha20(key.astype("<u4").tobytes(), bytes(16)), None)
@@ -54,11 +57,16 @@ def differentiate_members(
     shards: Sequence[Batch],
     state: ReferenceState,
 ) -> tuple[list[list[tuple[Array, Vector]]], ReferenceState]:
-    """Returns `(0, g)` by member and device, and `state` with the next variables."""
+    """Returns each device's loss and noisy gradient, and the state with new variables.
+
+    The first result is indexed by replica and then by device. The loss is always 0,
+    since a private step does not reveal it.
+    """
     train, paths = scheme.train, [path for path, _ in walk_leaves(params[0])]
     assert train.privacy is not None
     if task.optimizer_traits.opaque and (train.clip is None or train.adapt):
-        # What the user's optimizer never reads is frozen too. `clip` reads all.
+        # A parameter whose gradient the user's optimizer never reads is frozen too.
+        # Clipping by `train.clip` reads all gradients.
         inputs = params[0], state.optimizer[0], params[0]
         update = jax.make_jaxpr(task.optimizer.update)(*inputs).jaxpr
         _, is_read = dce_jaxpr(update, [True] * len(update.outvars))

@@ -1,7 +1,13 @@
-"""Masked sums: the N sites add up integers, which the link of a served site masks.
+"""Masked sums: secure aggregation, for which floats are added up as integers.
 
-The masks cancel in the sum, so a simulation adds the same integers without them. No
-range is given. The sites first add up the largest magnitude of each block, rounded up:
+A *site* is one holder of data, and one of the N members of the outermost mesh axis. In
+a run between machines (`diamondc serve`), each site adds random masks to the integers
+that it sends, so that only their sum is revealed. This module converts between floats
+and those integers, and the masks are added outside the compiled step.
+
+The masks cancel in the sum, so a simulation adds the same integers without them. The
+user gives no range for the values v_i of site i. Instead, the sites agree on a scale
+for each block of values, by first adding up their largest magnitudes in it:
 
     t = sum_i (floor(2^80 max |v_i|) + 1) / 2^80
     s = t / L                       the common scale
@@ -9,11 +15,11 @@ range is given. The sites first add up the largest magnitude of each block, roun
 
 For fp32, b = 32, L = 2^30, and t is rounded up to a power of two. `int8` has
 L = 2^(b-1) - 1 - ceil(N/2), with b = 8 up to 16 sites and b = 16 beyond, and keeps
-v_i - s round(v_i / s) as its feedback. Nothing is clipped, and no sum overflows. Other
-sums in fp64 need no scale: they are exact, in units of 2^-128.
+v_i - s round(v_i / s) as its error feedback. Nothing is clipped, and no sum overflows.
+Other sums in fp64 need no scale: they are exact, in units of 2^-128.
 
-On the wire, an unsigned array adds with wrap-around, and a signed one holds the limbs
-of `payloads/limbs.py`.
+The type of a sent array says how to add it. An unsigned array is added with
+wrap-around, and a signed one holds wide fixed-point numbers (`payloads/limbs.py`).
 
 Cost: two all-reduces in turn, of 24 bytes per block and b bits per value. In fp64, one
 all-reduce of 44 bytes per value.
@@ -51,7 +57,7 @@ SumFn = Callable[[Any], Any]
 
 @dataclass(frozen=True)
 class _IntegerSum:
-    """A `Wire.sum` of floats, around the plain one that adds their integers."""
+    """A sum of floats over the members, by way of `add`, which sums integers."""
 
     add: SumFn
 
@@ -60,7 +66,10 @@ class _IntegerSum:
 
 
 def sum_as_integers(wire: Wire) -> Wire:
-    """Returns a wire whose `sum` sends floats as integers, and takes nothing else."""
+    """Returns an axis's collectives, with a `sum` that sends floats as integers.
+
+    That `sum` accepts only floats.
+    """
     return wire._replace(sum=_IntegerSum(_get_plain_sum(wire)))
 
 
@@ -126,7 +135,8 @@ def _sum_tree(tree: Tree, add: SumFn) -> Tree:
 
 def _sum_in_32_bits(blocks: jax.Array, add: SumFn) -> jax.Array:
     bounds = _sum_magnitudes(blocks, add)
-    # A power of two scales without rounding. The spare bit covers that of `bounds`.
+    # Scaling by a power of two does not round. Using 30 of the 31 bits leaves room for
+    # the rounding of `bounds` and of the members' values.
     power = jnp.ldexp(jnp.float32(1), jnp.frexp(bounds)[1] - 30)
     scales = jnp.where(jnp.isnan(bounds), jnp.nan, power)
     return _sum_levels(jnp.round(blocks * (1 / scales)), 32, add) * scales

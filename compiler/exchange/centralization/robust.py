@@ -1,7 +1,8 @@
 """Robust means: reductions that a few faulty members cannot spoil.
 
-Of the N members of a mesh axis, at most f may send anything, and N > 2f. Each tensor,
-or each shard of one, is reduced by itself. With v_i what member i sent of it:
+The members of a mesh axis are the replicas that average their values. Of the N members,
+at most f may send anything, and N > 2f. Each tensor, or each shard of one, is reduced
+by itself. With v_i what member i sent of it:
 
     trimmed   y = mean of the v_i without the f lowest and f highest, elementwise
     median    the same with f = floor((N - 1) / 2)
@@ -12,9 +13,10 @@ or each shard of one, is reduced by itself. With v_i what member i sent of it:
 NaN counts as the highest value, and a d_i whose length is not finite as the longest and
 as 0 in the sum. More than f of those make the result not finite.
 
-Cost: every member gathers all payloads, p(N-1) bytes for a payload of p, since the
-owner of a chunk could falsify it. It holds N decoded copies of what it reduces, and
-makes N^2 comparisons for each value.
+Cost: every member gathers all payloads, p(N-1) bytes for a payload of p. An all-reduce
+would let each member reduce one chunk for all, and a faulty member could falsify that
+chunk. A member holds N decoded copies of what it reduces, and makes N^2 comparisons for
+each value.
 
 Special cases: `trimmed` is `median` if N is 2f + 1 or 2f + 2.
 
@@ -55,7 +57,7 @@ def robust(*, wire: Wire, gatherer: Gatherer, reduce: str, faulty: int) -> Mixer
 
     Args:
         wire: Collectives over the mesh axis.
-        gatherer: Brings every member the values of all.
+        gatherer: Gives every member the decoded values of all members.
         reduce: "median", "trimmed" or "clipped".
         faulty: Number of members f that may send anything.
     """
@@ -84,10 +86,11 @@ def robust(*, wire: Wire, gatherer: Gatherer, reduce: str, faulty: int) -> Mixer
 
 
 def with_median(wire: Wire) -> Wire:
-    """Returns a wire over which a plain mean comes out as the median.
+    """Returns collectives whose `sum` is N times the median, so a mean is the median.
 
-    It serves for what travels beside an exchange, such as batch statistics. Each value
-    then lies between those of two sound members, so a variance stays positive.
+    They serve for values that are averaged along with the parameters, such as batch
+    statistics. Each value then lies between those of two sound members, so a variance
+    stays positive.
     """
 
     def sum_by_median(values: Leaves) -> Leaves:

@@ -1,9 +1,15 @@
-"""Queued rounds: local SGD whose `delay` is a period or more.
+"""Queued rounds: local SGD whose averages arrive a whole period late, or later.
+
+Each replica i trains its own parameters x_i. Every H steps, a *round* averages how far
+the replicas have moved from the anchor a, their shared reference point, and an outer
+optimizer moves the anchor. `merge` is the share of its own parameters that a replica
+keeps.
 
 With a delay D of H = `every` steps or more, a round is sent before the previous ones
-have reached the parameters x_i. It must not repeat what they carry. So the rule runs
-without a delay on y_i, the parameters as they will be after all rounds in flight, and
-only the *change* c_i that a round makes to a replica is held back:
+have reached the parameters x_i. The new round must not repeat what those carry. So
+ordinary local SGD runs without a delay on y_i, the parameters as they will be after all
+rounds in flight, and only the *change* c_i that a round makes to a replica is held
+back:
 
     every H steps:    y_i  = x_i + the sum of the c_i in flight
                       d    = mean of (a - y_i)
@@ -66,7 +72,7 @@ def queued(*, rule: Rule, delay: int) -> Rule:
     """Returns a rule that changes the parameters `delay` steps after `rule` would.
 
     Args:
-        rule: A rule for parameters that has no delay.
+        rule: A rule that averages parameters, such as local SGD, without a delay.
         delay: Number of steps D, at least `rule.every`.
 
     Example:

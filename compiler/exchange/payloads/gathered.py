@@ -1,7 +1,9 @@
-"""Brings every member the decoded values of all, for a reduction that is not a sum.
+"""Gathers every replica's compressed values, for a reduction that is not a sum.
 
-Members encode as they do for a mean, with the same error feedback. Each leaf comes back
-as `[N, ...]`, in rank order.
+A median or another robust mean must see the values of each of the N *members* of a mesh
+axis apart. Members compress their values as they do for a mean, with the same error
+feedback, and every member decodes all payloads. Each array, or *leaf*, comes back with
+the shape `[N, ...]`, in the order of the members.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -28,7 +30,7 @@ from diamond.dsl.vocabulary import TopK
 
 
 class Gatherer(NamedTuple):
-    """Like a `Compressor`, but it leaves the members' values apart.
+    """A compressed all-gather. Unlike a `Compressor`, it does not average the values.
 
     Attributes:
         init: `leaves -> state` for one device.
@@ -46,7 +48,10 @@ class Gatherer(NamedTuple):
 def make_gatherer(
     codec: object, tensors: Sequence[TensorSpec], exclude: tuple[str, ...]
 ) -> Gatherer:
-    """Returns the gatherer of a blockwise codec, or of a `topk` term."""
+    """Returns the gatherer for a blockwise codec such as `int8`, or for `topk`.
+
+    Tensors that match `exclude`, or that the codec skips, are sent uncompressed.
+    """
     if isinstance(codec, Codec):
         if codec.is_exact:
             return _EXACT
@@ -95,7 +100,8 @@ def _gather_blocks(codec: Codec) -> Gatherer:
         num_rounds = blockwise.increment_count(state.num_rounds)
         return stacked, state._replace(residual=residual, num_rounds=num_rounds)
 
-    # A mean of one member has no second phase either.
+    # A mean may compress a second time, after it has summed. A gather does not, and
+    # neither does a mean of one member, so the two have the same state.
     init = blockwise.compressed_mean(codec, num_members=1).init
     return Gatherer(init, gather, *_describe(codec.equation, codec.feedback))
 

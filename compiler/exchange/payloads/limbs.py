@@ -17,14 +17,17 @@ import numpy as np
 
 LIMB_BITS = 24
 LIMB_MASK = 2**LIMB_BITS - 1
-# In the top limb: 127 values stay below half a flag, and 127 flags below the sign.
+# In the top limb, a valid value is below 2^7 and the flag is 2^16. So a sum of 127
+# values stays below half a flag, and a sum of 127 flags does not reach the limb's sign
+# bit.
 _FLAG_BITS, _VALUE_BITS = 16, 7
 
 
 def carry(limbs: list[Any]) -> list[Any]:
-    """Returns the one form of a number with limbs from -2^23 to 2^23 - 1.
+    """Propagates carries, so that every limb lies between -2^23 and 2^23 - 1.
 
-    Signed limbs keep a small negative number small, and so free of cancellation.
+    That form of a number is unique. With signed limbs, a small negative number has
+    zeros in its upper limbs, so converting it to a float cancels no large terms.
 
     Example:
         >>> carry([2**24 - 1, 0])
@@ -39,7 +42,7 @@ def carry(limbs: list[Any]) -> list[Any]:
 
 
 class FixedPoint(NamedTuple):
-    """A format of `num_limbs`, whose unit is 2^-`fraction_bits`.
+    """A fixed-point format of `num_limbs` limbs, in units of 2^-`fraction_bits`.
 
     Example:
         >>> form = FixedPoint(num_limbs=3, fraction_bits=24)

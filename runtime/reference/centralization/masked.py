@@ -1,7 +1,10 @@
 """NumPy reference for `int8` under `allreduce(masked = true)`.
 
-Masks cancel, so the other codecs compute their usual mean, up to rounding. `int8` has
-one scale per block for all N members, whose values with their residuals are p_i:
+Under secure aggregation, each of N members adds random masks to what it sends. The
+masks cancel in the sum, so other kinds of compression give their usual mean, up to
+rounding. `int8` differs, since its integers can be added only if all members use the
+same scale for a block. With p_i the values of member i plus its residual e_i of error
+feedback:
 
     L     = 127 - ceil(N/2), or 32767 - ceil(N/2) for more than 16 members
     scale = sum_i (floor(2^80 max |p_i|) + 1) / (2^80 L)

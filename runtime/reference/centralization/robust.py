@@ -1,9 +1,10 @@
 """NumPy reference for `allreduce(reduce = median | trimmed | clipped, faulty = f)`.
 
-Each of N members sends one array v_i of every leaf, through its codec. Sort the N
-values of an element, with NaN last. `median` is the middle one, or the mean of the two
-in the middle. `trimmed` is the mean of all but the first f and the last f. `clipped`
-starts at the median y, and repeats three times
+These means withstand f faulty replicas among N, the *members*. For each tensor, member
+i sends an array v_i, which is compressed and decoded on the way. Sort the N values of
+an element, with NaN last. `median` is the middle one, or the mean of the two in the
+middle. `trimmed` is the mean of all but the first f and the last f. `clipped` starts at
+the median y, and repeats three times
 
     y <- y + (1/N) sum_i (v_i - y) min(1, r / |v_i - y|)
 
@@ -34,7 +35,7 @@ def reduce_robustly(
     states: list[Any],
     context: ExchangeContext,
 ) -> tuple[Leaves, list[Any]]:
-    """Returns the result of values `[member][leaf]`, and the members' codec states."""
+    """Returns the robust mean of `values[member][leaf]`, and the codecs' new states."""
     if isinstance(codec, TopK):  # What a member sends is its mean with nobody else.
         alone = [
             compression.all_reduce(codec, [leaves], [state], context)
