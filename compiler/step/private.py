@@ -151,7 +151,8 @@ class PrivateModel(ShardedModel):
         gradients = with_trained(noisy, make_zeros(leaves))
         if self.zero and self.compressed is None:
             gradients = self.zero.reduce_scatter(gradients)
-        if self.task.variables is not None:  # They do not depend on the examples.
+        # The variables do not depend on the examples, so a blank one advances them.
+        if self.task.variables is not None:
             blank = make_zeros({name: x[:1] for name, x in examples.items()})
             variables = self.task.variables.start_next_step(loss(values, blank)[1])
         return GradientResult(

@@ -27,7 +27,9 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import COMPRESSION
 from diamond.dsl.vocabulary.traits import ADDITIVE_CODECS, is_streaming
 
-MAX_SITES = 127  # whose limbs of 24 bits add up in 32; see `payloads/limbs.py`
+# Masked sums add 24-bit parts in signed 32-bit integers, which leaves room for this
+# many sites (see `compiler/exchange/payloads/limbs.py`).
+MAX_SITES = 127
 _CODECS = (*ADDITIVE_CODECS, Int8)
 _ROSTER = re.compile(r"([a-z2-7]{4}-){6}[a-z2-7]{2}")
 _Conflict = tuple[str, SchemePath, str]  # the reason, its place and a way out

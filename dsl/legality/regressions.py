@@ -16,7 +16,8 @@ def check_inference(scheme: Scheme) -> Iterator[Finding]:
     need all rows of a cluster at one site, the holder of those rows.
     """
     model, data = scheme.model, scheme.data
-    if isinstance(model, PluginSums):  # Its settings mean what its author likes.
+    # A user's own model may use the same names for other settings.
+    if isinstance(model, PluginSums):
         return
     errors = getattr(model, "errors", "classical")
     settings = [name for name in ("l2", "firth") if getattr(model, name, None)]

@@ -13,7 +13,8 @@ from diamond.dsl.vocabulary.regime import find_model_entry
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.sums import Describe, KaplanMeier, get_also
 
-MAX_TIMES = 20_000  # of a curve: days for over 50 years
+# A survival curve has at most this many times, which allows daily ones for 50 years.
+MAX_TIMES = 20_000
 
 
 def check_survival(scheme: Scheme) -> Iterator[Finding]:

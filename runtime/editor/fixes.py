@@ -115,7 +115,8 @@ def _write(text: str, span: Span) -> Fix:
 def _fit_span(document: Document, span: Span, new: str) -> Span:
     """Returns what `new` replaces, which may be more or less than is underlined."""
     old = document.text[span.start : span.stop]
-    if old == ",":  # of `20,000`
+    # A comma inside a number such as `20,000` stands for the whole number.
+    if old == ",":
         numbers = re.finditer(r"-?[\d_]+(?:,\d{3})+(?:\.\d+)?", document.text)
         spans = (Span(*number.span()) for number in numbers)
         return next((each for each in spans if each.contains(span.start)), span)

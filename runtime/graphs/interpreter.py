@@ -122,7 +122,8 @@ class _Frame:
         if name == "getitem":
             self.pooled |= {ref} if node.args["x"] in self.pooled else set()
         elif any(isinstance(args.get(key), list | str) for key in ("x", "other")):
-            raise ValueError("it takes a tensor or a number")  # Python would repeat it.
+            # Multiplying a list or a string would repeat it, and could exhaust memory.
+            raise ValueError("it takes a tensor or a number")
         if (word := args.get("dtype")) is not None:
             wide = {"float": self._float, "int": int, "complex": complex}
             args["dtype"] = jnp.result_type(wide.get(word, word))

@@ -291,18 +291,21 @@ def _convert_node(node: Any, refs: dict[str, Ref], fixed_batch: int | None) -> N
         for i, formal in enumerate(node.target._schema.arguments):
             name = "x" if formal.name in ("self", "input") else formal.name
             default = formal.default_value
-            if name == "dtype" and default is not None:  # The number of `torch.long`.
+            # The signature gives the default `torch.long` as a number, not as a type.
+            if name == "dtype" and default is not None:
                 default = torch.int64
             x = node.args[i] if i < len(node.args) else node.kwargs.get(name, default)
             if name not in _DROPPED and (name != "generator" or x is not None):
                 args[name + "_" * keyword.iskeyword(name)] = x
-    if op == "squeeze.dims":  # A device with one example must keep that dim.
+    # A device's part of the batch may have size 1, and its dim must not be squeezed.
+    if op == "squeeze.dims":
         sizes = args["x"].meta["val"].shape
         args["dim"] = [
             d for d in args["dim"] if not sizes or not _is_symbolic(sizes[d])
         ]
     place = _find_place(node.meta.get("stack_trace") or "")
-    if op.startswith("as_strided"):  # Its row knows nothing of PyTorch's memory.
+    # The JAX version of this operator assumes a contiguous tensor without an offset.
+    if op.startswith("as_strided"):
         base = args["x"].meta["val"]
         if not base.is_contiguous() or base.storage_offset():
             raise ValueError(f"`{op}` needs a contiguous copy, not a view, {place}")

@@ -26,7 +26,8 @@ from diamond.dsl.vocabulary.hugging_face import count_positions
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.models.functional import FunctionalModule
 
-CHUNK_TOKENS = 32  # of a prompt, which share one reading of the weights
+# This many tokens of a prompt are computed together, and read the weights only once.
+CHUNK_TOKENS = 32
 FIRST_CACHE_TOKENS = 1024  # A full cache doubles, which compiles anew.
 
 

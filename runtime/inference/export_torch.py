@@ -50,12 +50,14 @@ def collect_library_files(run: TrainedRun, tensors: Tensors) -> dict[str, bytes]
     # trusted, and settings that could load code are dropped.
     configs = {k: parse_json_without_code(files[k]) for k in files if CONFIG in k}
     config = configs.setdefault(CONFIG, {})
-    config.pop("quantization_config", None)  # It may fetch kernels too.
+    # A quantization config can make the library download kernels.
+    config.pop("quantization_config", None)
     names = [*map(str, saved.get("classes", ()))]
     if len(names) == folder.classes and folder.library == "timm":
         config |= {"label_names": names, "label_descriptions": None}
     elif len(names) == folder.classes:
         config["id2label"] = dict(enumerate(names))
         config["label2id"] = {name: index for index, name in enumerate(names)}
-    config["dtype"] = next(iter(tensors.values())).dtype.name  # Integers come last.
+    # The first tensor is a float, since `complete_state` appends the integers.
+    config["dtype"] = next(iter(tensors.values())).dtype.name
     return files | {name: format_json(x) for name, x in configs.items()}

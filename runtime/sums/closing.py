@@ -33,7 +33,8 @@ def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:
     if not (is_robust or has_auroc):
         return sums
     state: Arrays = {k: np.zeros(()) for k in ("is_closed", "clusters", "log_odds")}
-    state["auroc"] = np.zeros(2)  # with the bound of its error
+    # The two values are the AUROC and the bound on its error.
+    state["auroc"] = np.zeros(2)
 
     def statistics(params: Arrays, rows: StudyRows) -> Arrays:
         totals = sums.statistics(params, rows)

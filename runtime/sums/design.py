@@ -196,7 +196,8 @@ def _make_spline(term: Spline, name: str, index: int) -> Variable:
         return [x[:, index], *bends]
 
     names = [name + "'" * count for count in range(len(knots) + 1)]
-    ends = [-math.inf] * 2 + [*term.knots] + [math.inf] * 2  # as of cubic B-splines
+    # A cubic B-spline spans four intervals between knots.
+    ends = [-math.inf] * 2 + [*term.knots] + [math.inf] * 2
     return Variable(names, compute, supports=list(zip(ends, ends[4:], strict=False)))
 
 

@@ -42,7 +42,8 @@ def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
             "items": items / np.linalg.norm(items, axis=1, keepdims=True),
             "is_rated": np.zeros((2, max(sizes))),
             "mean": np.zeros(()),
-            "side": np.zeros(()),  # which the next pass solves for
+            # This is the index in `SIDES` of what the next pass solves for.
+            "side": np.zeros(()),
             "is_done": np.zeros(()),
         }
 
@@ -74,7 +75,8 @@ def factors(term: Factors, columns: Columns, tolerance: float) -> Sums:
         gram = moments.unpack_gram(totals["gram"].T[:size]) + ridge * np.eye(rank)
         solved = np.linalg.solve(gram, totals["right"].T[:size, :, None])[..., 0]
         change = solved - params[SIDES[side]]
-        fall = np.einsum("na,nab,nb->", change, gram, change)  # of the objective
+        # This is how much the objective falls in this update.
+        fall = np.einsum("na,nab,nb->", change, gram, change)
         return params | {
             SIDES[side]: solved,
             "is_rated": is_rated,

@@ -29,7 +29,8 @@ from diamond.runtime.sums.linear_model import (
 )
 from diamond.runtime.sums.moments import Array, solve
 
-MAX_OFFSET = 50.0  # of a rate or an odds
+# An offset is the logarithm of a rate or of odds, so a larger one must be a mistake.
+MAX_OFFSET = 50.0
 # The test for separation starts after this many Newton steps. Most fits that have a
 # finite solution have ended by then, and never pay for the test.
 STEPS_BEFORE_SEPARATION_TEST = 5
@@ -185,7 +186,8 @@ class _Categorical(Family):
         return likelihoods.cross_entropy(scores, y, self.contrasts)
 
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
-        def gain(change: Array) -> Any:  # of a row's own logit, beside each other
+        def gain(change: Array) -> Any:
+            """Returns how much each row's own logit grows beside each class's logit."""
             logits = self.contrasts @ change
             return logits[rows.y, np.arange(len(rows.y))] - logits
 
@@ -217,7 +219,8 @@ class _Categorical(Family):
 
     def assess(self, params: Arrays, totals: Arrays, loss: Any) -> Arrays:
         fit, sizes = super().assess(params, totals, loss), totals["classes"]
-        if self.has_intercept and "offsets" not in totals:  # which would take a fit
+        # With offsets, the null model has no closed form and would need its own fit.
+        if self.has_intercept and "offsets" not in totals:
             fit["null_deviance"] = -2 * sizes @ np.log(sizes / sizes.sum())
         if self.term.auroc:
             fit["log_odds"] = np.log(sizes[1] / sizes[0])
@@ -261,7 +264,8 @@ class _Counts(Family):
     def tally(self, params: Arrays, rows: StudyRows, design: Array) -> Arrays:
         from scipy.special import gammaln  # Other models start without SciPy.
 
-        def gain(change: Array) -> Array:  # Any count but 0 loses either way.
+        def gain(change: Array) -> Array:
+            """Only a count of 0 gains from an endless change, which must be a fall."""
             return np.where(y > 0, -np.abs(change), -change)
 
         _, y, weights = rows

@@ -139,7 +139,8 @@ def _tabulate_curve(times: list[float], counts: Array, slack: Array) -> Records:
     survival = np.cumprod(1 - events / exposed)
     error = np.sqrt(np.cumsum(events / exposed / (exposed - events)))
     margin = special.ndtri((1 + inference.CONFIDENCE) / 2) * error
-    factor = np.exp(np.hypot(margin, slack / exposed))  # for the rows that were moved
+    # The interval is widened to cover the rows that pooling has moved.
+    factor = np.exp(np.hypot(margin, slack / exposed))
     return [
         {
             "time": times[i // 2],
@@ -174,7 +175,8 @@ def _sum_log_rank(rows: StudyRows, members: Array) -> Arrays:
     ties = ends - starts
     variances = ties * (ends - ties) / np.maximum(ends - 1, 1)  # hypergeometric
     products = (shares * variances) @ shares.T
-    np.fill_diagonal(products, 0)  # It would cancel, but for its rounding.
+    # The diagonal would cancel below, so leave it out and avoid its rounding errors.
+    np.fill_diagonal(products, 0)
     return {
         "excess": members @ rows.roles[EVENT] - shares @ ties,
         "covariance": np.diag(products.sum(0)) - products,

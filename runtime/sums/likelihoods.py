@@ -60,7 +60,8 @@ def poisson_deviance(scores: Array, y: Array) -> Derivatives:
 
 def cross_entropy(scores: Array, y: Array, contrasts: Array) -> Derivatives:
     """Returns the cross-entropy of class indices, in a form that cannot overflow."""
-    if len(contrasts) == 2:  # The same, with one exponential a row.
+    # Two classes have a faster form, with one exponential for each row.
+    if len(contrasts) == 2:
         signs = 1.0 - 2.0 * y
         errors = scores[0] * signs
         odds = np.exp(-np.abs(errors))

@@ -29,7 +29,8 @@ from diamond.runtime.sums import moments
 from diamond.runtime.sums.contract import Arrays, Columns, Rows, StudyRows
 from diamond.runtime.sums.moments import Array
 
-NO_OBJECTIVE = 1e300  # Any first value is lower.
+# This stands for an unknown objective, so that the next one counts as an improvement.
+NO_OBJECTIVE = 1e300
 
 
 class Products(NamedTuple):
@@ -58,12 +59,18 @@ class Guess(NamedTuple):
 class LinearModel(ABC):
     """A model whose scores are linear in the columns. Subclasses add a likelihood."""
 
-    is_least_squares = False  # Then the residuals give the variance.
-    has_baseline = False  # Then a shift of all scores changes nothing.
-    curvature = 1.0  # of every row at scores of zero
-    reported: Array = np.ones((1, 1))  # [sets, outputs]: the coefficients to show
-    classes: tuple[str, ...] = ()  # of these sets
-    ratio: str | None = None  # what the exponential of a coefficient is
+    # Least squares estimates the variance of the target from the residuals.
+    is_least_squares = False
+    # A baseline hazard, as in a Cox model, absorbs any shift of all scores.
+    has_baseline = False
+    # This is the second derivative of every row's loss when all scores are zero.
+    curvature = 1.0
+    # This matrix, `[sets, outputs]`, maps the outputs to the reported coefficients.
+    reported: Array = np.ones((1, 1))
+    # These are the names of the classes to which the sets belong.
+    classes: tuple[str, ...] = ()
+    # This names the exponential of a coefficient, such as `odds_ratio`.
+    ratio: str | None = None
 
     def __init__(self, term: Any, columns: Columns) -> None:
         self.term, self.columns = term, columns
@@ -119,11 +126,15 @@ class LinearModel(ABC):
         shapes: dict[str, Any] = {
             "center": size - 1,
             "spread": size,  # 1 for the intercept, and 0 for a column that is left out
-            "weights": (size, outputs),  # of the rows of `make_design`
+            # The coefficients apply to the design that `make_design` returns.
+            "weights": (size, outputs),
             "step": (size, outputs),  # the last change of the weights
-            "errors": (size, num_sets),  # in the columns' units; 0 if none
-            "objective": (),  # before that step
-            "descent": (),  # its fall, if it were linear in the step
+            # The standard errors are in the columns' units, and 0 if there are none.
+            "errors": (size, num_sets),
+            # The objective is the value from before the last step.
+            "objective": (),
+            # The descent is the fall of the objective that its gradient predicted.
+            "descent": (),
             "num_steps": (),
             "is_done": (),
             # A run that was stored in format 2 of the run directory lacks the remaining

@@ -35,7 +35,8 @@ class Newton:
 
     model: LinearModel
     tolerance: float
-    refines_errors: bool = True  # whether it may spend a pass on their last digits
+    # The covariance is that before the last step, so it converges a pass later.
+    refines_errors: bool = True
 
     def update(self, params: Arrays, totals: Arrays) -> Arrays:
         """Returns the parameters of the next pass."""
@@ -94,7 +95,8 @@ class Newton:
             return {"center": mean}
         references = [] if model.l2 else degeneracy.list_references(model.columns, mean)
         if not (model.has_intercept or model.has_baseline):
-            references = references[1:]  # The first category stands in for it.
+            # The first categorical column keeps all levels, in place of an intercept.
+            references = references[1:]
         spread[references] = 0
         place = (
             {"center": mean} if model.has_intercept else {"off_center": mean - center}
@@ -116,7 +118,8 @@ class Newton:
                 l2 = getattr(model.term, "l2", None)
                 raise degeneracy.make_collinearity_error(names, l2)
 
-        if model.l2:  # The penalty is on the columns as they are.
+        # The penalty applies to the original columns, so their basis must not change.
+        if model.l2:
             refuse(degeneracy.mark_collinear(scatter + model.l2 * np.eye(len(used))))
             return None
         if is_whitened(params):
@@ -145,7 +148,8 @@ class Newton:
         descent = -gradient @ step.ravel()
 
         length, before = (np.linalg.norm(spread * x) for x in (step, params["step"]))
-        has_stalled = 2 * length >= before  # Near the solution, only rounding does so.
+        # Near the solution, steps shrink fast unless rounding errors dominate them.
+        has_stalled = 2 * length >= before
         bound = self.tolerance
         if model.is_least_squares:
             loss = np.maximum(totals[LOSS] - descent, 0)

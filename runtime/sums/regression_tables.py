@@ -20,7 +20,9 @@ from diamond.runtime.sums.linear_model import (
 
 FEW_CLUSTERS = 30
 INTERCEPT = "(intercept)"
-MAX_COVARIANCE_SIDE = 300  # Its table has the square of this in records.
+# The covariance table has a record for each pair, so it is limited to this many
+# coefficients.
+MAX_COVARIANCE_SIDE = 300
 
 
 def tabulate(model: LinearModel, params: Arrays) -> Records:

@@ -106,12 +106,14 @@ class PartialLikelihood:
         ranks = np.arange(len(time)) - firsts[time]
         events, gone = starts[time] + ranks, ranks / ties[time]
 
-        def sum_ties(values: Array) -> Array:  # for each event, over those of its time
+        def sum_ties(values: Array) -> Array:
+            """Returns for each event the sum over all events at the same time."""
             if len(ties) == len(events):
                 return values
             return np.add.reduceat(values, firsts, -1).take(time, -1)
 
-        def sum_while_at_risk(values: Array) -> Array:  # for each row, over the events
+        def sum_while_at_risk(values: Array) -> Array:
+            """Returns for each row the sum over the events at which it is at risk."""
             totals = np.zeros((*values.shape[:-1], len(order)))
             totals[..., events] = sum_ties(values) * (events == ends[time] - 1)
             totals = totals[..., ::-1].cumsum(-1)[..., ::-1]

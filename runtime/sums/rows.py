@@ -21,8 +21,10 @@ from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, ROLES, concat_batches
 from diamond.runtime.data.sampling import count_sampled_rows
 from diamond.runtime.sums.contract import StudyRows
 
-CHUNKS_PER_BLOCK = 32  # of data in memory
-MAX_THREADS = 4  # Each holds a piece of a table, and more would wait for the GIL.
+# Data in memory is cut into blocks of this many chunks.
+CHUNKS_PER_BLOCK = 32
+# Each thread holds a piece of a table in memory, and more would wait for the GIL.
+MAX_THREADS = 4
 
 
 class Block(NamedTuple):
@@ -85,7 +87,8 @@ def list_blocks(
 
     can_view = as_views and all(isinstance(x, np.ndarray) for x in data.arrays.values())
 
-    def read(rows: Any) -> Batch:  # `batch_at` would narrow them to 32 bits.
+    def read(rows: Any) -> Batch:
+        """Reads rows directly, since `batch_at` would narrow them to 32 bits."""
         if can_view and (np.diff(rows) == 1).all():
             rows = slice(rows[0], rows[-1] + 1)
         return {name: array[rows] for name, array in data.arrays.items()}

@@ -85,7 +85,9 @@ def route_blocks(
             return chained._replace(block_use=use._replace(is_deep=wants_loop))
         except NoLoopError as error:
             reason = str(error)
-        except Exception:  # The user's code may fail on a `_Pending` in any way.
+        # The user's code gets a placeholder for a block's output, and may fail on it in
+        # any way.
+        except Exception:
             reason = "the model does more with them than `x = block(x, ...)` in turn"
     # A fault of the user's code is raised here, and is not blamed on the loop.
     try:
@@ -100,7 +102,9 @@ def route_blocks(
     if train.remat != "none" and BLOCK_INPUT not in names:
         raise ValueError(f"`remat` finds no call of the model's blocks: {_ADVICE}")
     first, *rest = [*arguments[0].get(BLOCKS, {}).values()] or [None]
-    if wants_loop and rest and all(block == first for block in rest):  # No ResNet.
+    # Warn only if all blocks have equal shapes. Those of a ResNet differ by design, and
+    # could never form a loop.
+    if wants_loop and rest and all(block == first for block in rest):
         warn_user(
             f"the model's {model.num_blocks} blocks are compiled one by one, which "
             f"takes longer than a loop, because {reason}"
@@ -161,7 +165,8 @@ def _probe(
                 and jax.tree.map(id, blocks) == jax.tree.map(id, stored)
                 and known.issuperset(map(id, held))
             )
-            if not all(are_untouched):  # A `jit` of the user's would keep the zeros.
+            # Inside a user's `jit`, zeros would stay in the cached trace.
+            if not all(are_untouched):
                 return make_feed(blocks)
             return BlockFeed(
                 jnp.zeros(len(blocks)),

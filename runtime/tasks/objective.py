@@ -98,7 +98,8 @@ def make_objective(
     """
     casts = make_precision_casts(train.precision)
     if loss is not None:
-        if train.precision == "bf16":  # Its inputs and targets cannot be told apart.
+        # The inputs and the targets of a user's loss cannot be told apart.
+        if train.precision == "bf16":
             casts = casts._replace(batch=round_to_bf16)
         return Objective(lambda axes: loss, casts)
 

@@ -130,7 +130,8 @@ def expose_optimizer(task: Task, scheme: Scheme) -> Task:
     rate = find_rate_schedule(scheme)
     traits = task.optimizer_traits
     for _, rows in iter_strategies(scheme, Rows):
-        if traits.for_shards and traits.rebuild:  # Muon leaves a `vocab` to Adam.
+        # Muon leaves a parameter to Adam if one of its dims is named `vocab`.
+        if traits.for_shards and traits.rebuild:
             dims = name_table_dims(task, rows)
             build = functools.partial(traits.rebuild, dims=dims)
             describe = functools.partial(traits.describe, dims)

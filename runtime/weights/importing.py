@@ -39,7 +39,9 @@ from diamond.runtime.weights.hugging_face import format_json, parse_json_without
 from diamond.runtime.weights.imported import open_imported
 
 METADATA = {"writer": "diamondc import"}
-TOLERANCE = 1e-3  # of the largest logit: rounding stays far below, and a fault above
+# Logits may differ by this fraction of the largest. Rounding errors stay far below it,
+# and a wrong graph lies far above.
+TOLERANCE = 1e-3
 READ_ENDINGS = (".safetensors", ".json", ".txt", ".model", ".jinja")
 
 
@@ -85,7 +87,8 @@ def _check_folders(folder: Path, target: Path) -> None:
         raise ValueError(f"it {problem}")
     if not (folder / CONFIG).is_file():
         raise ValueError(f"it has no `{CONFIG}`, which describes the architecture")
-    safetensors.read_tensors(folder)  # An index may name only safetensors beside it.
+    # This refuses an index that names anything but safetensors files in the folder.
+    safetensors.read_tensors(folder)
     old = target / SINGLE_FILE
     metadata = old.is_file() and safetensors.read_metadata(old)
     own = imported.MAX_FILE_BYTES if metadata == METADATA else {}
@@ -117,7 +120,8 @@ def _convert(folder: Path, to: Path, log: LogFn, sizes: dict[str, Any]) -> str:
     from diamond.runtime.graphs import tracing
     from diamond.runtime.weights.library_models import load_model
 
-    torch.manual_seed(0)  # Sites that import for themselves get the same head.
+    # A fixed seed gives everyone who imports this model the same new head.
+    torch.manual_seed(0)
     model, preprocessing, (entry, call, x, data) = load_model(folder, to, log, **sizes)
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():
         log(f"warning: `{name}` is left out, so an export will lack it")

@@ -53,7 +53,8 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
 
     name, size = f"local-dir:{folder}", sizes.get("size")
     model = timm.create_model(name, pretrained=True)
-    if getattr(model, "dynamic_img_size", False):  # Resample its positions only once.
+    # A fixed size resamples the position embeddings once, and not in every call.
+    if getattr(model, "dynamic_img_size", False):
         sides = size or tuple(model.pretrained_cfg["input_size"][1:])
         model = timm.create_model(name, True, img_size=sides, dynamic_img_size=False)
     elif size and model.pretrained_cfg.get("fixed_input_size"):

@@ -120,7 +120,8 @@ def _sum_tree(tree: Tree, add: SumFn) -> Tree:
     leaves, treedef = jax.tree.flatten(tree)
     for dtype in dict.fromkeys(leaf.dtype for leaf in leaves):
         group = [leaf if leaf.dtype == dtype else None for leaf in leaves]
-        if not jnp.issubdtype(dtype, jnp.floating):  # A link would take it for limbs.
+        # A signed integer array would be taken for wide fixed-point numbers.
+        if not jnp.issubdtype(dtype, jnp.floating):
             raise TypeError(f"a masked sum cannot take {dtype}: convert it to floats")
         if dtype == jnp.float64:
             vector, unravel = ravel(group)

@@ -59,7 +59,8 @@ def _convolution(
     is_small = x[:, 0].size <= 2 * len(weight) * np.prod(stride) and not transposed
     shifts = is_small if groups == 1 else weight.shape[:2] == (groups, 1)
     on_cpu: Any = partial(_convolve_on_cpu, window)
-    if shifts and 0 < weight[0, 0].size < 50:  # The slices need not be kept.
+    # The backward pass recomputes the slices, so that they need not be stored.
+    if shifts and 0 < weight[0, 0].size < 50:
         on_cpu = jax.checkpoint(partial(_convolve_shifts, window), prevent_cse=False)
     x, own = jnp.moveaxis(x, 1, -1), partial(_convolve, window)
     y = lax.platform_dependent(x, weight, cpu=on_cpu, default=own)
@@ -116,7 +117,8 @@ def _pull_back(window: _Window, saved: Any, dy: Array) -> tuple[Array, Array]:
         offsets[:, *(slice(0, None, n) for n in steps)][*map(slice, sizes)].ravel()
         for sizes, steps in [(dy.shape[:-1], stride), ((1, *kernel), dilation)]
     )
-    run = kernel[-1] if dilation[-1] == 1 else 1  # Taps that lie together.
+    # Taps that are adjacent in memory are gathered as one run.
+    run = kernel[-1] if dilation[-1] == 1 else 1
     size = next(n for n in range(_MAX_PATCHES, 0, -1) if len(starts) % n == 0)
     dy = dy.reshape(-1, size, groups, outputs // groups)
     total = jnp.zeros((*dy.shape[2:], len(taps), inputs), x.dtype)
