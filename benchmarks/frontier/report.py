@@ -25,7 +25,7 @@ MISSING = "not measured"
 
 
 def format_summary(results: Results) -> str:
-    """Returns the tables of the manual: the runs by the clock, and computed times."""
+    """Returns the manual's table of runs by the clock, and one of computed times."""
     head = ["batch", "optimizer", "rate", "Diamond", "best rival", "lead", "steps"]
     clocks = list(_list_clocks(results))
     tables = [_format_table(head, clocks)] if clocks else []

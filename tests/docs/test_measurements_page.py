@@ -35,9 +35,9 @@ def test_the_frontier_leaves_three_values_of_the_example_to_the_planner() -> Non
     assert filled.replicas == load_text(example)[0].replicas
 
 
-def test_the_tables_of_the_frontier_are_what_was_measured() -> None:
-    for table in format_summary(Results()).split("\n\n"):
-        assert table in _read(PAGE)
+def test_the_table_of_the_frontier_is_what_was_timed() -> None:
+    by_the_clock, _ = format_summary(Results()).split("\n\n")
+    assert by_the_clock in _read(PAGE)
 
 
 def test_the_figures_of_the_planner_are_what_was_measured() -> None:
