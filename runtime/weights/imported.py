@@ -2,8 +2,8 @@
 
 A scheme, the user's declaration of a run, names the converted folder with `model
 imported`. The folder holds the model's graph of operators, its weights, and its
-preprocessing. A run keeps a copy of everything but the weights, whose graph
-`read_graph` can read too.
+preprocessing. A run keeps a copy of the folder without the weights, and `read_graph`
+can read the graph from that copy too.
 """
 
 import functools
