@@ -142,11 +142,14 @@ def _as_failure(error: Exception) -> Failure | None:
     """Classifies an exception as an anticipated failure, or returns None for a bug."""
     if import_failure := as_import_failure(error):
         return import_failure
-    if isinstance(error, Failure):
-        return as_plugin_failure(error) or error
 
     from diamond.runtime.processes.peer_failure import as_peer_failure
 
+    if type(error) is SetupError and isinstance(error.__cause__, RuntimeError):
+        # JAX also fails to find devices if a peer is lost while it lists them.
+        error = as_peer_failure(error.__cause__) or error
+    if isinstance(error, Failure):
+        return as_plugin_failure(error) or error
     if failure := as_peer_failure(error) or as_plugin_failure(error):
         return failure
     if failures.is_out_of_memory(error):

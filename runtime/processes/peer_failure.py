@@ -6,13 +6,11 @@ case and `report_aborts` the second. Both produce a `PeerLostError`, whose exit 
 tells the supervisor that the survivor was not the cause.
 """
 
-import atexit
 import ctypes
 import os
 import re
 import signal
 import sys
-import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -22,6 +20,7 @@ from diamond.runtime.failures import (
     PeerLostError,
     SetupError,
 )
+from diamond.runtime.system import native_log
 
 # JAX, Gloo and Orbax have no exception type for a lost peer, so we match message text.
 PEER_LOSS_MARKERS = (
@@ -30,13 +29,20 @@ PEER_LOSS_MARKERS = (
     "[Gloo]",
     "Gloo ",
     "heartbeat timeout",
-    "barrier",
+    " barrier",  # The space keeps out JAX's operation `optimization_barrier`.
     "Connection closed by peer",
     "Connection reset by peer",
     "Socket closed",
 )
 # Reported by Gloo, the CPU collectives library, if the processes never connected.
 GLOO_INIT_ERROR = "Gloo context initialization failed"
+# Native code writes these only as it aborts: JAX when a process stops answering, and
+# C++ when nothing catches Gloo's error for a broken connection. The markers above would
+# not do for a log, whose harmless lines contain them too and may precede a real crash.
+PEER_LOSS_ABORTS = (
+    "the JAX distributed service detected fatal errors",
+    "throwing an instance of 'gloo::IoException'",
+)
 
 
 def as_peer_failure(error: BaseException) -> Failure | None:
@@ -77,24 +83,24 @@ def report_aborts(
 
     An abort skips all `finally` blocks, so this installs a SIGABRT handler. It also
     redirects file descriptor 2 to a temporary log, which is deleted on a normal exit.
+    The call must come before `jax.distributed.initialize`.
 
     Args:
         set_exit_reason: Passes a one-line explanation to the supervisor.
         exit_with: Prints a failure and terminates the process.
     """
-    descriptor, name = tempfile.mkstemp(prefix="diamondc-", suffix=".log")
-    os.dup2(descriptor, 2)
-    os.close(descriptor)
-    log = Path(name)
+    # JAX's last message is all that tells a lost peer from a crash.
+    native_log.keep_fatal_messages()
+    log = native_log.redirect_stderr()
     _native_logs.append(log)
-    atexit.register(log.unlink, missing_ok=True)
     # Publish the path now, because no handler runs if the process is killed.
-    set_exit_reason(f"the native log is in {log}")
+    set_exit_reason(f"{native_log.NOTE}{log}")
 
     def report_abort(signal_number: int) -> None:
-        output = log.read_text(errors="replace")
-        failure: Failure = NativeAbortError(f"native code aborted; its log is in {log}")
-        if any(marker in output for marker in PEER_LOSS_MARKERS):
+        output = native_log.recover(log)
+        where = f"; its log is in {log}" if output else " without a message"
+        failure: Failure = NativeAbortError(f"native code aborted{where}")
+        if any(marker in output for marker in PEER_LOSS_ABORTS):
             # JAX names the process if its heartbeats stopped.
             match = re.search(r"stopped sending heartbeats\):\n(\d+)\n", output)
             peer = f"process {match[1]}" if match else "another process"
@@ -114,8 +120,8 @@ def report_native_log(exit_code: int, note: Callable[[str], None]) -> None:
         note: Prints a line.
     """
     for log in _native_logs:
-        if exit_code < 128 and log.exists() and log.stat().st_size:
-            note(f"the native log is in {log}")
+        if exit_code < 128 and native_log.has_text(log):
+            note(f"{native_log.NOTE}{log}")
         else:
             log.unlink(missing_ok=True)
 

@@ -68,7 +68,12 @@ def connect_devices(meshes: Sequence[Mesh], peers: Peers) -> None:
     for mesh in meshes:
         connect = _compile_collectives(mesh)
         peers.all_gather(None)  # Machines also differ in how fast they compile.
-        connect().block_until_ready()
+        try:
+            connect().block_until_ready()
+        finally:
+            # Gloo's error is the same for a firewall and for a peer that has died. This
+            # call returns only if all are alive. Otherwise, JAX reports the lost one.
+            peers.all_gather(None)
 
 
 def _compile_collectives(mesh: Mesh) -> jax.stages.Compiled:

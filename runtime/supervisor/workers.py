@@ -19,6 +19,7 @@ from typing import IO
 
 from diamond.runtime.processes.heartbeat import read_heartbeat
 from diamond.runtime.supervisor.blame import WorkerStatus
+from diamond.runtime.system.native_log import names_empty_log
 from diamond.runtime.system.stop_signals import STOP_SIGNALS
 
 
@@ -51,6 +52,8 @@ class Worker:
             # as the handlers would, so that this counts as a stop rather than a crash.
             code = 128 - code
         step, reason = read_heartbeat(self.heartbeat_file)
+        if reason and names_empty_log(reason):
+            reason = None
         seconds = time.monotonic() - self._start_time
         with contextlib.suppress(FileNotFoundError):
             # An mtime is wall-clock time, which can jump backwards.

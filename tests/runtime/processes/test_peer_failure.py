@@ -1,10 +1,14 @@
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
+from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import PeerLostError, SetupError
 from diamond.runtime.processes.peer_failure import as_peer_failure
 
@@ -35,6 +39,18 @@ def test_the_loss_of_another_process_is_no_bug(text, kind, monkeypatch):
 def test_other_errors_stay_what_they_are(monkeypatch):
     monkeypatch.setitem(sys.modules, JOIN, sys)
     assert as_peer_failure(ValueError("the loss is not finite")) is None
+    assert as_peer_failure(TypeError("no rule for optimization_barrier")) is None
+
+
+@pytest.mark.parametrize(("text", "code"), [("Socket closed", 75), ("no driver", 2)])
+def test_a_lost_coordinator_is_not_taken_for_a_missing_device(monkeypatch, text, code):
+    def fail(backend=None):
+        raise RuntimeError(f"Unable to initialize backend 'cpu': {text}")
+
+    monkeypatch.setattr("jax.devices", fail)
+    monkeypatch.setitem(sys.modules, JOIN, sys)
+    command = click.Command("run", callback=lambda: prepare_devices(2))
+    assert run_guarded(command, []) == code
 
 
 ABORT = """
@@ -44,37 +60,76 @@ from diamond.runtime.cli.output import ignore_write_errors
 from diamond.runtime.processes.peer_failure import report_aborts
 sys.stderr = ignore_write_errors(sys.stderr)
 report_aborts(lambda words: None, exit_with_failure)
-os.write(2, sys.argv[1].encode())
-os.abort()
 """
+LOST = (
+    "F1229 client.h:80] Terminating process because the JAX distributed service "
+    "detected fatal errors. absl::Status: UNAVAILABLE: "
+)
+THROWN = "terminate called after throwing an instance of "
+
+
+def run_until(action, folder, *arguments, variables=None):
+    """Runs `action` in a process that reports its aborts, with its log in `folder`."""
+    return subprocess.run(
+        [sys.executable, "-c", ABORT + action, *arguments],
+        env=os.environ | {"TMPDIR": str(folder)} | (variables or {}),
+        capture_output=True,
+        text=True,
+    )
 
 
 @pytest.mark.parametrize(
     ("log", "code", "told"),
     [
-        (
-            "CoordinationService: (stopped sending heartbeats):\n3\n@ 0x7f",
-            75,
-            "process 3",
-        ),
-        (
-            "F1217 client.h] JAX: CoordinationService/PollForError",
-            75,
-            "another process",
-        ),
+        (LOST + "(stopped sending heartbeats):\n3\n@ 0x7f", 75, "process 3"),
+        (LOST + "Socket closed", 75, "another process"),
+        (THROWN + "'gloo::IoException'\n  what(): Read error", 75, "another process"),
         ("malloc(): corrupted", 134, "native code aborted"),
+        ("I1229 CoordinationService is up\nfree(): invalid", 134, "native code"),
+        ("F1229 Check failed: an optimization barrier", 134, "native code"),
     ],
 )
-def test_an_abort_is_told_in_words_and_its_log_is_kept(log, code, told):
-    done = subprocess.run(
-        [sys.executable, "-c", ABORT, log], capture_output=True, text=True
-    )
+def test_an_abort_is_told_in_words_and_its_log_is_kept(tmp_path, log, code, told):
+    done = run_until("os.write(2, sys.argv[1].encode()); os.abort()", tmp_path, log)
     assert done.returncode == code
     (line,) = done.stderr.splitlines()
     assert line.startswith(f"error: {told}")
     file = Path(re.search(r"is in (\S+)$", line)[1])
     assert file.read_text() == log
-    file.unlink()
+
+
+def test_a_peer_may_be_lost_after_the_log_was_deleted(tmp_path):
+    """JAX waits for its peers in an exit handler that runs after Diamond's."""
+    action = "import atexit; atexit._run_exitfuncs(); os.write(2, %r); os.abort()"
+    done = run_until(action % LOST.encode(), tmp_path)
+    assert done.returncode == 75
+    assert Path(done.stderr.split()[-1]).read_text() == LOST
+
+
+@pytest.mark.parametrize(
+    ("action", "code"),
+    [("os.abort()", 134), ("os.kill(os.getpid(), 9)", -9), ("os._exit(143)", 143)],
+)
+def test_an_empty_log_is_neither_named_nor_left_behind(tmp_path, action, code):
+    done = run_until(action, tmp_path)
+    assert done.returncode == code
+    assert ".log" not in done.stderr
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("verbosity", "level", "expected"),
+    [
+        ("none", "1", "ERROR"),
+        ("", "4", "ERROR"),
+        ("DEBUG", "4", "DEBUG"),
+        ("", "3", ""),
+    ],
+)
+def test_only_a_silenced_log_is_turned_up(tmp_path, verbosity, level, expected):
+    variables = {"GRPC_VERBOSITY": verbosity, "TF_CPP_MIN_LOG_LEVEL": level}
+    action = "print(os.environ['GRPC_VERBOSITY'])"
+    assert run_until(action, tmp_path, variables=variables).stdout == f"{expected}\n"
 
 
 SEGFAULT = """

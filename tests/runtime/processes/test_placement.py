@@ -1,12 +1,14 @@
 """Which devices a process takes, and in which order all of them are listed."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import jax
 import pytest
 
 from diamond.compiler.compat import make_mesh
 from diamond.compiler.program.hlo import read_collectives
+from diamond.runtime.failures import PeerLostError
 from diamond.runtime.processes import placement
 
 
@@ -64,3 +66,14 @@ def test_every_combination_of_axes_is_connected():
     text = placement._compile_collectives(mesh).as_text()
     groups = {"".join(c.spanned_axes) for c in read_collectives(text, dict(mesh.shape))}
     assert groups == {"a", "b", "c", "ab", "ac", "bc", "abc"}
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"), [([], RuntimeError), (PeerLostError("gone"), PeerLostError)]
+)
+def test_the_network_is_blamed_only_if_all_peers_answer(monkeypatch, answer, expected):
+    connect = Mock(side_effect=RuntimeError("Gloo context initialization failed"))
+    monkeypatch.setattr(placement, "_compile_collectives", lambda mesh: connect)
+    peers = Mock(num_processes=2, all_gather=Mock(side_effect=[[], answer]))
+    with pytest.raises(expected):
+        placement.connect_devices([jax.make_mesh((2,), ("site",))], peers)
