@@ -13,7 +13,7 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Policy, Scheme, Text
 from diamond.dsl.vocabulary.imported import get_folder
 from diamond.runtime.data.paths import find_file
-from diamond.runtime.failures import DataError, InvalidSchemeError, RunError
+from diamond.runtime.failures import DataError, InvalidSchemeError, RunError, SetupError
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.guard import list_layouts, require
 from diamond.runtime.federation.model_store import ModelStore
@@ -106,6 +106,18 @@ def read_tokenizer(scheme: Scheme, root: Path) -> str | None:
         with contextlib.suppress(DataError, OSError, UnicodeError):
             return find_file(root, name, allow_symlink=True).read_bytes().decode()
     return None
+
+
+def check_tokenizer(study: Study | None, digest: str | None) -> None:
+    """Raises `SetupError` if a coordinator has lost the tokenizer that `study` omits.
+
+    The site would then have to send its own, which it has not agreed to.
+    """
+    if study and study.known_tokenizer not in (None, digest):
+        raise SetupError(
+            "the coordinator no longer has the same tokenizer; join again to see what "
+            "this site then sends"
+        )
 
 
 def digest_tokenizer(text: str | None) -> str | None:

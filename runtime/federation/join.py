@@ -268,12 +268,7 @@ class _Site:
         text = model_transfer.mark_scheme(text, self._listing)
         self._may_fetch &= text == self._text
         self._tokenizer = offer.header.get("tokenizer")
-        # The site has not agreed to send a tokenizer that the coordinator has lost.
-        if self._study and self._study.known_tokenizer not in (None, self._tokenizer):
-            raise SetupError(
-                "the coordinator no longer has the same tokenizer; join again to see "
-                "what this site then sends"
-            )
+        farewell.check_tokenizer(self._study, self._tokenizer)
         if self._study is not None and text != self._text:
             raise SetupError(
                 "the coordinator now serves another scheme; join again to see it"

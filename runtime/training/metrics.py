@@ -28,8 +28,9 @@ from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.storage import files
 from diamond.runtime.storage.untrusted_json import parse_json, to_json_line
 
-# The log has no limit, so it is read line by line. A longer line means another file.
-MAX_LINE_BYTES = 2**26
+# The log has no limit, so it is read line by line. One line has room for the metrics of
+# 100,000 sites, and a file with a longer line is not a log.
+MAX_LINE_BYTES = 2**24
 BLOCK_BYTES = 2**20  # that are read at once
 # Marks a change of settings after which evaluations measure something else.
 RESTARTS_COMPARISON = "restarts_comparison"
