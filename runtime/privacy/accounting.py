@@ -13,11 +13,23 @@ from scipy.optimize import brentq
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.extras import format_extra_command
 
-_STRIDE, _TOLERANCE = 0.4, 2e-3  # of the search, in the logarithm of sigma
+# The search for the noise moves in the logarithm of sigma. It ends at about 15 times less
+# and 700 times more noise than its first guess, whatever the accountant answers.
+_STRIDE, _TOLERANCE = 0.4, 2e-3
+_MAX_STRIDES_DOWN, _MAX_STRIDES_UP = 6, 16
+# The promise may fail for at most this share of the rows that a run samples at all.
+MAX_EXPOSED_SHARE = 0.1
 
 
 class Mechanism(NamedTuple):
-    """So many `steps`, each on a Poisson sample that is thinned to at most `room`."""
+    """What a run does with its rows, as far as the accountant needs to know it.
+
+    Attributes:
+        num_rows: The rows that are sampled from.
+        expected: The mean size of a Poisson sample, which takes each row independently.
+        room: The size to which a larger sample is thinned at random.
+        steps: The number of samples, each of which gives one noisy sum.
+    """
 
     num_rows: int
     expected: float
@@ -26,7 +38,7 @@ class Mechanism(NamedTuple):
 
 
 def import_accounting() -> Any:
-    """Returns the library, or raises `SetupError`."""
+    """Returns the module `dp_accounting`, or raises `SetupError` if it is missing."""
     try:
         import dp_accounting
     except ImportError as error:
@@ -57,28 +69,44 @@ def compute_epsilon(
 def calibrate_sigma(mechanism: Mechanism, epsilon: float, delta: float) -> float:
     """Returns about the least noise, as a multiple of the clip, that keeps a promise.
 
+    Raises:
+        SetupError: If the accountant confirms the promise for no amount of noise.
+
     Example:
         >>> round(calibrate_sigma(Mechanism(1437, 128, 179, 300), 2.748, 1e-5), 2)
         2.5
     """
+    # If a row is less likely to be sampled than `delta`, the promise holds without any
+    # noise, although the sampled rows are then exposed. A smaller delta protects them
+    # too, and can only make the promise stronger.
+    rate = mechanism.expected / mechanism.num_rows
+    strict = min(delta, MAX_EXPOSED_SHARE * rate * mechanism.steps)
+    # Such a run needs little noise, for which the accountant's fine grid takes minutes.
+    near = epsilon if strict == delta else max(epsilon, 1.0)
     excesses: dict[float, float] = {}
 
     def find_excess(log_sigma: float) -> float:
         if log_sigma not in excesses:
-            found = compute_epsilon(mechanism, math.exp(log_sigma), delta, epsilon)
-            # Nearly a line, unless the accountant answers 0 or infinity.
+            found = compute_epsilon(mechanism, math.exp(log_sigma), strict, near)
+            # This is nearly a line, unless the accountant answers 0 or infinity.
             excesses[log_sigma] = math.log(min(max(found / epsilon, 1e-9), 1e9))
         return excesses[log_sigma]
 
     # The accountant takes long for a sigma that is far too small, so begin with the
     # Gaussian limit of many steps (Bu et al., arXiv 1911.11607).
-    rate = mechanism.expected / mechanism.num_rows
-    root = math.sqrt(2 * math.log(1 / delta))
+    root = math.sqrt(2 * math.log(1 / strict))
     mu = math.sqrt(root**2 + 2 * epsilon) - root
-    low = high = -math.log(math.log1p(mu**2 / (rate**2 * mechanism.steps))) / 2
+    low = high = guess = -math.log(math.log1p(mu**2 / (rate**2 * mechanism.steps))) / 2
     while find_excess(high) > 0:
+        if high > guess + _MAX_STRIDES_UP * _STRIDE:
+            raise SetupError(
+                f"the accountant cannot confirm `epsilon = {epsilon:g}` with `delta = "
+                f"{delta:g}` for any amount of noise: raise `delta` or `epsilon`"
+            )
         low, high = high, high + _STRIDE
     while find_excess(low) <= 0:
+        if low < guess - _MAX_STRIDES_DOWN * _STRIDE:
+            return math.exp(low)  # More noise than is needed keeps the promise too.
         low, high = low - _STRIDE, low
     brentq(find_excess, low, high, xtol=_TOLERANCE)
     return math.exp(min(x for x, excess in excesses.items() if excess <= 0))

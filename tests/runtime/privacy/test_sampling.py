@@ -11,6 +11,7 @@ from diamond.dsl.legality.privacy import count_group_devices
 from diamond.dsl.load import load_text
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.privacy import accounting
 from diamond.runtime.privacy.accounting import (
     Mechanism,
     calibrate_sigma,
@@ -183,3 +184,28 @@ def test_the_noise_is_just_enough(epsilon, expected):
         compute_epsilon(mechanism, x, 1e-5, epsilon) for x in (sigma, sigma / 1.01)
     ]
     assert spent[0] <= epsilon < spent[1]
+
+
+def test_rows_that_are_sampled_less_often_than_delta_still_get_noise():
+    mechanism = Mechanism(200_000, 16, 34, 10)  # A row is sampled with 8e-4.
+    sigma = calibrate_sigma(mechanism, 3, 1e-3)
+    assert 0.2 < sigma < 0.5
+    assert compute_epsilon(mechanism, sigma, 8e-5, near=3) <= 3
+
+
+@pytest.mark.parametrize("answer", [0, np.inf])
+def test_the_search_for_the_noise_ends_in_both_directions(monkeypatch, answer):
+    asked = []
+
+    def answer_always(mechanism, sigma, delta, near):
+        asked.append(sigma)
+        assert len(asked) < 100, "the search has no end"
+        return answer
+
+    monkeypatch.setattr(accounting, "compute_epsilon", answer_always)
+    search = calibrate_sigma.__wrapped__  # The cache must not keep these answers.
+    if answer:
+        with pytest.raises(SetupError, match="raise `delta` or `epsilon`"):
+            search(Mechanism(1000, 16, 34, 100), 3, 1e-5)
+    else:
+        assert search(Mechanism(1000, 16, 34, 100), 3, 1e-5) == min(asked) > 0.01
