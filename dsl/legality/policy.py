@@ -19,6 +19,8 @@ from diamond.dsl.legality.training import get_batch_size, list_batch_axes
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import ByLoss, Local
 from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
+from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.roles import (
@@ -36,6 +38,8 @@ from diamond.dsl.vocabulary.traits import is_streaming, list_periods
 def check_policy(scheme: Scheme) -> Iterator[Finding]:
     """Checks inter-site communication against `scheme.policy`, if there is one."""
     yield from check_budget(scheme)
+    if scheme.policy is not None:
+        yield from check_window(scheme, scheme.policy)
     axis = find_inter_site_axis(scheme)
     if scheme.policy is None or axis is None:
         return
@@ -92,6 +96,46 @@ def check_data_kind(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
                 f"`data table`, a .npz file, or a policy without `{setting}`",
                 setting,
             )
+
+
+def check_window(scheme: Scheme, policy: Policy) -> Iterator[Finding]:
+    """Rejects text whose windows, the units of `epsilon`, the site has not allowed.
+
+    The site's files decide what a row, an image or a conversation is. Text is cut into
+    windows by the scheme, and `text` reads any file. A scheme could so cut one person's
+    row of a table into many units, whose privacy losses add up.
+    """
+    data, model = scheme.data, scheme.model
+    if policy.epsilon is None or not (isinstance(data, Text) and data.files):
+        return  # Without `files`, the text is public.
+    window = model.context if isinstance(model, Transformer) else data.context
+    kept = "a run that has begun then goes on, with what it has spent"
+    if window is None:
+        message = "the policy's `epsilon` needs to know the length of a window of text"
+        advice = "set `context` in `data`, and the least `window` in the policy"
+    elif policy.window is None:
+        message = (
+            f"`text` makes every {format_count(window, 'token')} a unit of `epsilon`, "
+            "but the policy has no `window`"
+        )
+        advice = (
+            "if one such window is what the site wants to protect, add "
+            f"`window = {window}` to the policy; {kept}"
+        )
+    elif window < policy.window:
+        message = (
+            f"a window has {format_count(window, 'token')}, but the policy requires "
+            f"{policy.window:,}"
+        )
+        advice = "raise `context`, or lower the policy's `window`"
+    elif get_folder(model) and policy.models is None:
+        # It may come from the coordinator, and make many tokens of each character.
+        message = "the model's own tokenizer decides how much text a `window` holds"
+        advice = f"check the model, and list it in the policy's `models`; {kept}"
+    else:
+        return
+    label: PathLabel = (("policy", "epsilon"), "the policy")
+    yield Finding("D211", message, ("data",), help=advice, labels=(label,))
 
 
 def _check_sites(scheme: Scheme, policy: Policy, axis: Axis) -> Iterator[Finding]:

@@ -100,3 +100,9 @@ class Policy(Term):
         "prints it; by default, those that a run begins with",
         default=None,
     )
+    window: int | None = arg(
+        "minimum number of tokens in a window of `text`, which is then the unit that "
+        "`epsilon` protects; by default, `epsilon` refuses text",
+        default=None,
+        minimum=1,
+    )

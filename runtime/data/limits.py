@@ -11,7 +11,7 @@ import hashlib
 import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -107,6 +107,8 @@ class DataLimits:
     scheme: Scheme
     root: Path
     policies: tuple[Policy, ...]
+    # The files that the local sites train on, by their device and inode.
+    _trained_on: dict[tuple[int, int], Path] = field(default_factory=dict)
 
     @property
     def min_rows(self) -> int:
@@ -162,6 +164,22 @@ class DataLimits:
                         "or list the file in the policy"
                     )
 
+    def check_read_once(self, paths: Iterable[Path]) -> None:
+        """Refuses a file to train on that a link, or another local site, has too."""
+        if all(policy.epsilon is None for policy in self.policies):
+            return
+        for path in paths:
+            status = path.stat()
+            # Some file systems report 0 as the inode of every file.
+            key = status.st_dev, status.st_ino or hash(path.resolve())
+            if first := self._trained_on.get(key):
+                again = "for two sites" if first == path else f"also as {path}"
+                raise DataError(
+                    f"the scheme reads {first} {again}, so each of its rows would "
+                    "count twice against the policy's `epsilon`: narrow the pattern"
+                )
+            self._trained_on[key] = path
+
     def check_columns(
         self, path: Path, used: Iterable[str], names: list[str], own: Mapping[str, str]
     ) -> None:
@@ -189,6 +207,7 @@ class DataLimits:
         for setting, name in get_path_arguments(config).items():
             if not isinstance(name, str):
                 continue
+            num_earlier = len(paths)
             if isinstance(config, Images):
                 with explain_missing_library("images", "Pillow"):
                     from diamond.runtime.data.image_folders import list_images
@@ -199,6 +218,8 @@ class DataLimits:
             else:
                 is_tokenizer = setting == "tokenizer"
                 paths.append(find_file(self.root, name, allow_symlink=is_tokenizer))
+            if setting in ("files", "file"):
+                self.check_read_once(paths[num_earlier:])
         self.check_files(paths)
         if isinstance(config, Arrays):
             # An archive's names are exact, so the policy's cannot differ in case.

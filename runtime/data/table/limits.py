@@ -36,6 +36,7 @@ def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> Scanned
     scheme, root = limits.scheme, limits.root
     patterns = [each for each in (config.files, config.held_out) if type(each) is str]
     limits.check_files(p for each in patterns for p in find_table_files(root, each))
+    limits.check_read_once(find_table_files(root, config.files))
     table = scan_table(config, root, scheme.train.loss, log, scheme.model)
     used, names = table.layout.names, list(list_columns(table.blocks))
     path = table.blocks[0].file.path
