@@ -27,6 +27,7 @@ class Prefetcher(Generic[T]):
         start: First step.
         stop: End of the step range, exclusive.
         depth: Maximum number of items produced but not yet consumed.
+        put_back: Is told at the end how many items were produced but never yielded.
 
     Attributes:
         error: The exception from `produce`, set as soon as it is raised, or None.
@@ -44,9 +45,10 @@ class Prefetcher(Generic[T]):
         stop: int,
         *,
         depth: int = DEFAULT_DEPTH,
+        put_back: Callable[[int], None] = lambda count: None,
     ) -> None:
         self.error: BaseException | None = None
-        self._produce = produce
+        self._produce, self._put_back = produce, put_back
         self._steps = range(start, stop)
         self._items: queue.Queue[T | BaseException] = queue.Queue()
         # The slot is acquired before an item is produced. A bounded queue would only
@@ -67,6 +69,8 @@ class Prefetcher(Generic[T]):
         self._is_closed.set()
         self._free_slots.release()  # wakes the thread if it is waiting for a slot
         self._thread.join()
+        # An item that has left the queue counts as used, whatever became of it.
+        self._put_back(sum(item is not self.error for item in self._items.queue))
 
     def _fill(self) -> None:
         for step in self._steps:

@@ -4,7 +4,7 @@ The site dials the coordinator, and again whenever the connection breaks. Its co
 steps outlive the connection. Every message passes, from the member outwards:
 
     ProgressLink -> GuardedLink -> CatchUpLink -> any MaskedLink -> PiecewiseLink
-    -> MeteredLink
+    -> LeavingLink -> MeteredLink
 """
 
 import contextlib
@@ -35,10 +35,10 @@ from diamond.runtime.federation.disclosure import (
     list_disclosures,
 )
 from diamond.runtime.federation.guard import FinishedError, GuardedLink, require
+from diamond.runtime.federation.leaving import LeavingLink
 from diamond.runtime.federation.masks.site import DescribingLink, MaskedLink, SiteMasks
 from diamond.runtime.federation.meter import Meter, MeteredLink
 from diamond.runtime.federation.model_store import ModelStore
-from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.site import (
     Connection,
     Identity,
@@ -219,7 +219,8 @@ class _Site:
         with format_2.activate(offer.header.get("format", 2) == 2):
             study = self._study = self._study or self._prepare(link)
         site, policies = self._identity.site, list(self.meter.policies.values())
-        pieces: Link = PiecewiseLink(link)
+        leaving = LeavingLink(link, self._progress.note)
+        pieces: Link = PiecewiseLink(leaving)
         if is_masked(study.session.scheme):
             pieces = MaskedLink(pieces, self._masks, study, self._models)
         laps = CatchUpLink(pieces, self._duties.idle, study.num_steps)
@@ -228,9 +229,10 @@ class _Site:
         watched = ProgressLink(guard, study, self._log, self._progress, self._run.path)
         member = RoundMember(self._duties, study.island, watched, study.session)
         try:
-            with explain_out_of_memory(lambda: study.session.plan):
-                member.run()
-            finish = link.receive()
+            with leaving.defer_signals(study.session.scheme):
+                with explain_out_of_memory(lambda: study.session.plan):
+                    member.run()
+                finish = link.receive()
         except FinishedError as finished:
             [finish] = finished.args
         except ConnectionError:
@@ -259,10 +261,7 @@ class _Site:
             raise SetupError("the coordinator has sent a malformed scheme")
         if self._file.accepted and self._file.run != run:
             raise SetupError(f"{self._run.path} has another run; {WAY_OUT}")
-        own = self._options.plugins
-        for name in sorted(plugins.keys() | own.keys()):
-            if plugins.get(name) != own.get(name):
-                raise SetupError(_describe_plugin(clean_text(name), plugins, own))
+        protocol.check_plugins(plugins, self._options.plugins)
         self._listing = model_transfer.parse_listing(offer.header.get("model"))
         # Consent covers the files, whether or not the coordinator has marked its text.
         text = model_transfer.mark_scheme(text, self._listing)
@@ -363,13 +362,14 @@ class _Site:
         self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)
         saved_step = max(self._run.list_saved_steps(), default=0)
         self._log = self._stack.enter_context(MetricsLog(self._run.metrics, saved_step))
-        batches = study.session.open_batches(self._run, policies, note)
+        batches = study.session.open_batches(self._run, policies, note, is_served=True)
         keep = (
             self._log.write_evaluation if keeps_evaluations(policies.values()) else None
         )
         self._duties = SiteDuties(
             study, site, self._models, self._progress, batches, keep
         )
+        self._stack.callback(self._duties.close)
         with self._progress.show_activity("compiling"):
             warm_up_island(study.island, self._duties.trial_batch)
         if not saved_step:
@@ -384,16 +384,3 @@ class _Site:
 
 def _digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()
-
-
-def _describe_plugin(
-    name: str, theirs: Mapping[str, Any], own: Mapping[str, str]
-) -> str:
-    if name not in own:
-        return (
-            f"the scheme needs the plugin `{name}`, and no code is sent: get the file "
-            "from its author, read it, and pass it with --plugin"
-        )
-    if name not in theirs:
-        return f"the coordinator has no plugin `{name}`: omit it, or serve with it too"
-    return f"`{name}` differs from the coordinator's file: use the same one"

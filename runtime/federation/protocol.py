@@ -22,7 +22,7 @@ READY, and a site may end with FAIL at any time.
 
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -36,6 +36,7 @@ from diamond.runtime.failures import (
     RunInterruptedError,
     SetupError,
 )
+from diamond.runtime.federation.network.errors import clean_text
 
 HELLO, SCHEME = "hello", "scheme"
 SCAN, SUMMARY, GATHERED = "scan", "summary", "gathered"
@@ -46,6 +47,7 @@ LAP, MEANS = "lap", "means"
 HAS_MODEL, SEND_MODEL = OFFERS = "has model", "send model"
 MODEL, DECLINE = "model", "decline"
 FINISH, BYE, FAIL = "finish", "bye", "fail"
+LEAVE = "leave"  # A site asks that all save and pause after this round. See `leaving`.
 
 
 class PolicyError(SetupError):
@@ -98,6 +100,26 @@ def digest_plugins(plugin_files: Sequence[str]) -> dict[str, str]:
         path.name: hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
         for path in map(Path, plugin_files)
     }
+
+
+def check_plugins(theirs: Mapping[str, Any], own: Mapping[str, str]) -> None:
+    """Raises `SetupError` unless a site has just the coordinator's plugins."""
+    for name in sorted(theirs.keys() | own.keys()):
+        if theirs.get(name) != own.get(name):
+            raise SetupError(_describe_plugin(clean_text(name), theirs, own))
+
+
+def _describe_plugin(
+    name: str, theirs: Mapping[str, Any], own: Mapping[str, str]
+) -> str:
+    if name not in own:
+        return (
+            f"the scheme needs the plugin `{name}`, and no code is sent: get the file "
+            "from its author, read it, and pass it with --plugin"
+        )
+    if name not in theirs:
+        return f"the coordinator has no plugin `{name}`: omit it, or serve with it too"
+    return f"`{name}` differs from the coordinator's file: use the same one"
 
 
 def is_count(value: Any, limit: int = 2**53) -> bool:

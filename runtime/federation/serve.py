@@ -87,6 +87,10 @@ class ServeOptions:
     refits: bool = False
 
 
+class _PauseError(Exception):
+    """All sites have saved, as one has to leave. Has its label, and the port."""
+
+
 def serve_sites(
     scheme: Scheme, options: ServeOptions, progress: Progress
 ) -> tuple[Study, TrainingResult]:
@@ -103,11 +107,15 @@ def serve_sites(
     while True:
         try:
             return _serve(scheme, options, progress)
-        except RestartError as error:  # The sites dial again, as after any restart.
+        except RestartError as error:
             cause, port = error.args
             progress.note(f"{cause}; all sites describe their data anew, for step 0")
-            address = parse_address(options.listen)._replace(port=port)
-            options = replace(options, listen=str(address))
+        except _PauseError as error:
+            site, port = error.args
+            progress.note(f"site {site} was stopped; all have saved, and wait for it")
+        # The sites dial again, as after any restart.
+        address = parse_address(options.listen)._replace(port=port)
+        options = replace(options, listen=str(address))
 
 
 def _serve(
@@ -264,7 +272,7 @@ def _train(
     def should_stop() -> bool:
         if len(signals) > 1 or (signals and not transport.is_training):
             raise _make_interruption(record, signals[0])
-        return bool(signals)
+        return bool(signals) or transport.leaver is not None
 
     with open_journal(
         run,
@@ -324,6 +332,8 @@ def _train(
         )
         if signals and journal.saved_step < journal.num_steps:
             raise _make_interruption(record, signals[0])
+        if transport.leaver is not None and journal.saved_step < journal.num_steps:
+            raise _PauseError(reception.label(transport.leaver), reception.hub.port)
         if study.session.passes and controller.converged_step is None:
             progress.note(NOT_CONVERGED)
         saved_steps = [step for step, _ in record.saved]

@@ -19,6 +19,7 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.rounds.protocol import Instruction
 from diamond.runtime.islands.rounds.state_transfer import import_replica, replace_arrays
+from diamond.runtime.privacy.sampling import find_private_batches
 from diamond.runtime.training.metrics import Metrics, format_metrics
 from diamond.runtime.training.site_metrics import Sums, average_sums, make_site_measure
 
@@ -78,6 +79,16 @@ class SiteDuties:
         step, size = shard_id // self._study.num_sites, self._program.plan.batch
         rows = slice(self._site * size, (self._site + 1) * size)
         return self._batches.batch_at(step, rows)
+
+    def put_back(self, count: int) -> None:
+        """Returns the secret samples that an interrupted round has not used."""
+        if count and (private := find_private_batches(self._batches)):
+            private.put_back(count)
+
+    def close(self) -> None:
+        """Frees the draws that the privacy budget has reserved for later rounds."""
+        if private := find_private_batches(self._batches):
+            private.put_back(0)
 
     def restore(self, instruction: Instruction) -> State:
         """Loads the site's own checkpoint, or the state that has caught up."""

@@ -66,6 +66,9 @@ class SiteTransport:
         min_sites: Sites with which the run goes on.
         patience: Seconds after which a site that owes an answer is dropped.
         folder: Where the pieces of a large exchange await those of slower sites.
+
+    Attributes:
+        leaver: The site that has asked all to save and pause, if one has.
     """
 
     def __init__(
@@ -87,6 +90,7 @@ class SiteTransport:
         self._deliveries: deque[Delivery] = deque()
         self._sums: dict[int, dict[int, Sums]] = {}  # by step, then by site
         self._history = ""
+        self.leaver: int | None = None
         self._step, self._is_timed, self._save_time = 0, False, self.now()
 
     def start(self, member: int) -> None:
@@ -184,6 +188,8 @@ class SiteTransport:
             site.exchange, site.means = (end or 0, batches), []
             reports += self._open_next_batch(member, site)
         site.guest.owed.expect(reports)
+        if self._study.session.scheme.train.privacy:
+            site.guest.owed.allow(Expected(protocol.LEAVE))
         if self._study.skips_batches:
             site.guest.owed.allow(self._expectations.expect_non_finite())
         header = encode_instruction(instruction, kind=message.kind).header
@@ -291,6 +297,9 @@ class SiteTransport:
                 self._deliveries.append((member, contribution))
             return
         match message.kind:
+            case protocol.LEAVE:
+                self.leaver = guest.site
+                return
             case "end":
                 site.has_ended = True
                 return

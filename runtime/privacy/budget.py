@@ -1,5 +1,12 @@
-"""Holds a private run to its budget, over all its restarts and rollbacks."""
+"""Holds a private run to its budget, over all its restarts and rollbacks.
 
+The noise is calibrated for a fixed number of *draws*, each of which is one secret
+sample. A step that is repeated needs a new draw, so a run has some spare ones. Every
+draw is counted on disk before it is made, and a crash can therefore only count too
+many. The count falls again only by draws that have influenced nothing.
+"""
+
+import contextlib
 import math
 import secrets
 import threading
@@ -9,8 +16,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.legality.policy import check_window
+from diamond.dsl.legality.timeline import iter_segments
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.data.dataset import Dataset, LogFn, no_log
+from diamond.runtime.data.prefetch import DEFAULT_DEPTH
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import DataError, SetupError
@@ -23,10 +33,12 @@ from diamond.runtime.privacy.promise import (
 from diamond.runtime.privacy.sampling import PrivateBatches, Sampling
 from diamond.runtime.storage.run_layout import LEDGER_FILE, PRIVACY_FILE, RunDirectory
 
-# Steps beyond the run's length, for those that a restart or a rollback repeats. This
-# share costs about 2 % more noise. A stop also loses the few that were read ahead.
+# A run has spare steps beyond its length, for those that a crash or a rollback repeats.
+# This share of them costs about 2 % more noise.
 SPARE_SHARE, MIN_SPARE = 0.05, 5
-STEPS_PER_WRITE = 1 / 1000  # as a share of all, which is what a kill may waste
+# One write to the ledgers reserves this share of all draws, which a kill may waste.
+STEPS_PER_WRITE = 1 / 1000
+_MAX_SAMPLE = "padded rows of a part"  # the ledgers' name for `Sampling.max_sample`
 _ANEW = "train in a new directory, whose epsilon adds to this run's"
 
 
@@ -41,7 +53,7 @@ def count_allowed_steps(steps: int) -> int:
 
 
 def locate_budget(traffic_ledger: Path) -> Path:
-    """Returns a policy's ledger of privacy, given that of its bytes."""
+    """Returns the file of a policy's privacy budget, given that of its sent bytes."""
     if traffic_ledger.name == LEDGER_FILE:
         return traffic_ledger.with_name(PRIVACY_FILE)
     # Links to one policy, as from the folder of each study, share its budget.
@@ -59,6 +71,8 @@ def check_budgets(
     name = next(iter(read_ledger(run_dir / PRIVACY_FILE).runs), "")
     booking = Booking(privacy.epsilon, privacy.delta, 0, {})
     for path, policy in policies.items():
+        for finding in check_window(scheme, policy):
+            raise SetupError(f"{finding.message}: {finding.help}")
         ledger = read_ledger(locate_budget(path))
         ledger.check_room(name, booking, policy)
         if policy.epsilon is not None:
@@ -76,8 +90,8 @@ class Budget:
 
     Args:
         name: Identifies the run, also in a copy of its directory.
-        booking: What it may spend.
-        ledgers: The policy, if any, of each file.
+        booking: What the run may spend.
+        ledgers: The files that keep the count, each with its policy if it has one.
     """
 
     def __init__(
@@ -95,11 +109,30 @@ class Budget:
         """
         with self._lock:  # A site also reads while it waits for a mean.
             if lacking := [part for part in parts if not self._reserved[part]]:
-                count = math.ceil(self._booking.steps * STEPS_PER_WRITE)
+                count = _count_reserved(self._booking)
                 for path, policy in self._ledgers.items():
                     count = self._reserve(path, policy, lacking, count)
                 self._reserved.update(dict.fromkeys(lacking, count))
             self._reserved.subtract(parts)
+
+    def refund(self, parts: range, count: int) -> None:
+        """Takes `count` unused draws of each part, and the reserve, off the count.
+
+        This is sound, since a reserved draw was never made, and an unused one ends with
+        its batch. The samples and the noise of all other draws are independent of it.
+        A draw that a step has begun with, or whose reading failed, is never refunded.
+        """
+        with self._lock:
+            unused = self._reserved + Counter(dict.fromkeys(parts, count))
+            # The reserve goes first, so that no later draw can rely on a refunded one.
+            self._reserved.clear()
+            for path in self._ledgers if unused else ():
+                # A ledger that cannot be written counts too many, which is safe.
+                with contextlib.suppress(SetupError), edit_ledger(path) as ledger:
+                    booked = ledger.runs.get(self._name)
+                    for part, number in unused.items():
+                        if booked and booked.drawn.get(str(part), 0) >= number:
+                            booked.drawn[str(part)] -= number
 
     def _reserve(
         self, path: Path, policy: Policy | None, parts: list[int], count: int
@@ -123,7 +156,26 @@ class Budget:
         return count
 
 
+def _count_reserved(booking: Booking) -> int:
+    """Returns the number of draws that one write to the ledgers reserves."""
+    return math.ceil(booking.steps * STEPS_PER_WRITE)
+
+
+def _keep_max_sample(sampling: Sampling, booked: Booking) -> Sampling:
+    """Returns a sampling that thins its samples as the booked run has done so far."""
+    # Some stored runs have booked their padding too, which depends on `accumulate`.
+    max_sample = booked.sampling.get(_MAX_SAMPLE, sampling.max_sample)
+    if max_sample > sampling.room:
+        raise SetupError(
+            f"this run's noise is calibrated for samples of up to {max_sample} rows, "
+            f"but a step now takes {sampling.room}: resume it with the mesh that it "
+            f"began with and a multiple of its first `accumulate`, or {_ANEW}"
+        )
+    return replace(sampling, max_sample=max_sample)
+
+
 def _check_unchanged(booked: Booking, wanted: Booking) -> None:
+    """Raises `SetupError` if a resumed run would need other noise than it has had."""
     before, after = (
         {"epsilon": x.epsilon, "delta": x.delta, "steps": x.steps, **x.sampling}
         for x in (booked, wanted)
@@ -144,10 +196,12 @@ def _list_sites(data: Dataset) -> list[int]:
 def _list_numbers(
     sampling: Sampling, data: Dataset, num_processes: int
 ) -> dict[str, Any]:
-    """Returns what must stay as it is. Other sites may come, or change their data."""
+    """Returns the numbers that the noise rests on, and that must therefore not change.
+
+    The rows of other sites are not among them, as those may come or change their data.
+    """
     numbers: dict[str, Any] = {
         "examples in a part of a batch": sampling.batch / sampling.num_parts,
-        "padded rows of a part": sampling.room,
         "parts of a site": sampling.parts_per_site,
     }
     for site in _list_sites(data):
@@ -165,6 +219,8 @@ def open_batches(
     policies: Mapping[Path, Policy],
     note: LogFn,
     num_processes: int = 1,
+    *,
+    is_served: bool = False,
 ) -> Dataset:
     """Returns what a run trains on: secret samples within a budget, or else `data`.
 
@@ -175,7 +231,8 @@ def open_batches(
         run: Its directory, which exists.
         policies: Result of `collect_policies`.
         note: Receives what the user should know.
-        num_processes: Those that share the mesh.
+        num_processes: The number of processes that share the mesh.
+        is_served: Whether this is one site, which trains in a coordinator's rounds.
 
     Raises:
         SetupError: If going on would break a promise of the run or of a policy.
@@ -210,6 +267,8 @@ def open_batches(
         if booked.num_drawn:
             _check_unchanged(booked, replace(wanted, steps=booked.steps))
             wanted = replace(booked, sampling=booked.sampling | numbers)
+            sampling = _keep_max_sample(sampling, booked)
+        wanted.sampling[_MAX_SAMPLE] = sampling.max_sample
         if steps > wanted.steps:
             raise SetupError(
                 f"this run's noise is calibrated for {wanted.steps:,} steps, not "
@@ -219,14 +278,18 @@ def open_batches(
             {name: wanted},
             make_promise(scheme, policies.values(), ledger.promise),
         )
-    _describe_budget(scheme, data, sampling, wanted, saved_step, note)
+    _describe_budget(data, sampling, wanted, note)
+    if advice := _advise_on_crashes(scheme, wanted, saved_step, is_served):
+        note(advice)
     # The run's own file comes last, so that a policy's refusal leaves it unused.
     ledgers: dict[Path, Policy | None] = {
         locate_budget(x): p for x, p in policies.items()
     }
     ledgers[path] = ledgers.pop(path, None)
-    charge = Budget(name, wanted, ledgers).charge
-    return PrivateBatches(data, sampling, wanted.steps, charge, num_processes)
+    budget = Budget(name, wanted, ledgers)
+    return PrivateBatches(
+        data, sampling, wanted.steps, budget.charge, num_processes, budget.refund
+    )
 
 
 def describe_noise(sampling: Sampling, data: Dataset, steps: int) -> str:
@@ -249,27 +312,42 @@ def warn_of_delta(sampling: Sampling | None) -> list[str]:
 
 
 def _describe_budget(
-    scheme: Scheme,
-    data: Dataset,
-    sampling: Sampling,
-    booking: Booking,
-    saved_step: int,
-    note: LogFn,
+    data: Dataset, sampling: Sampling, booking: Booking, note: LogFn
 ) -> None:
-    noise, steps = describe_noise(sampling, data, booking.steps), scheme.train.steps
+    noise = describe_noise(sampling, data, booking.steps)
     note(
         f"private with epsilon {booking.epsilon:g} and delta {booking.delta:g}: {noise}"
     )
     for warning in warn_of_delta(sampling):
         note(warning)
+
+
+def _advise_on_crashes(
+    scheme: Scheme, booking: Booking, saved_step: int, is_served: bool
+) -> str | None:
+    """Returns advice if the run cannot reach its end, or not after one more crash."""
+    steps = scheme.train.steps
     last_step = saved_step + booking.steps - booking.num_drawn
-    if last_step < steps:
-        note(
+    if (spare := last_step - steps) < 0:
+        return (
             f"warning: repeated steps have used so much of the budget that the run "
             f"stops at step {last_step:,}: to end there in order, set `steps` to it"
         )
-    elif min(scheme.train.checkpoint or steps, steps - saved_step) > last_step - steps:
-        note(
-            f"{last_step - steps:,} steps are spare, and a crash repeats those since "
-            "the last checkpoint: to survive one, set `checkpoint` below that"
-        )
+    # The worst crash comes just before a checkpoint is whole. One program has then read
+    # some batches ahead. Sites save only between rounds, and have begun the next one.
+    period, ahead = 1, DEFAULT_DEPTH
+    if is_served:
+        outer = [x for x in iter_segments(scheme) if x.axis == scheme.mesh[0].name]
+        period = max(x.period or 1 for x in outer)
+        ahead = period + max(getattr(x.consistency.term, "delay", 0) for x in outer)
+    reserved = _count_reserved(booking) - 1
+    interval = math.ceil((scheme.train.checkpoint or steps) / period) * period
+    if min(interval + ahead, steps - saved_step) + reserved <= spare:
+        return None
+    safe = (spare - ahead - reserved) // period * period
+    advice = f"to survive one, set `checkpoint` to at most {safe}"
+    return (
+        f"{spare:,} steps are spare, and a crash uses up those since the last "
+        f"checkpoint and up to {ahead + reserved:,} more: "
+        f"{advice if safe > 0 else 'after one, the run may have to end early'}"
+    )

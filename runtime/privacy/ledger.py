@@ -30,9 +30,9 @@ class Booking:
     """What one run may spend.
 
     Attributes:
-        epsilon: Its privacy loss.
+        epsilon: The bound on the run's privacy loss.
         delta: The probability with which that bound may fail.
-        steps: The steps that its noise is calibrated for.
+        steps: The number of steps that the run's noise is calibrated for.
         sampling: The other numbers that the calibration rests on, by name.
         drawn: The steps that are used up, by part of the batch.
     """
@@ -59,7 +59,7 @@ class Booking:
 
 @dataclass
 class Ledger:
-    """The contents of a file.
+    """The contents of a `privacy.json` or of a policy's `.budget`.
 
     Attributes:
         runs: The bookings, by a random name of each run.
@@ -73,20 +73,28 @@ class Ledger:
         """Returns the `epsilon` or `delta` that all runs but `run` have booked."""
         return math.fsum(getattr(x, name) for key, x in self.runs.items() if key != run)
 
+    def find_exceeded(
+        self, run: str, booking: Booking, policy: Policy | None
+    ) -> str | None:
+        """Returns "epsilon" or "delta" if one more run would exceed that total."""
+        if policy is None or policy.epsilon is None or policy.delta is None:
+            return None
+        for name in ("epsilon", "delta"):
+            total = self.count_spent(name, run) + getattr(booking, name)
+            if total > getattr(policy, name) * (1 + 1e-9):  # 0.1 + 0.2 fits into 0.3
+                return name
+        return None
+
     def check_room(self, run: str, booking: Booking, policy: Policy | None) -> None:
         """Raises `SetupError` if the policy's totals do not cover one more run."""
-        if policy is None or policy.epsilon is None or policy.delta is None:
-            return
-        for name in ("epsilon", "delta"):
-            spent = self.count_spent(name, run)
-            limit, wanted = getattr(policy, name), getattr(booking, name)
-            if spent + wanted > limit * (1 + 1e-9):  # 0.1 + 0.2 fits into 0.3
-                way_out = f"ask for at most {limit - spent:.3g}, or " * (spent < limit)
-                raise SetupError(
-                    f"the policy allows `{name} = {limit:g}` over all runs, of which "
-                    f"{spent:g} is spent, and this run asks for {wanted:g}: "
-                    f"{way_out}raise the policy's `{name}`"
-                )
+        if name := self.find_exceeded(run, booking, policy):
+            spent, limit = self.count_spent(name, run), getattr(policy, name)
+            way_out = f"ask for at most {limit - spent:.3g}, or " * (spent < limit)
+            raise SetupError(
+                f"the policy allows `{name} = {limit:g}` over all runs, of which "
+                f"{spent:g} is spent, and this run asks for "
+                f"{getattr(booking, name):g}: {way_out}raise the policy's `{name}`"
+            )
 
 
 @contextlib.contextmanager

@@ -23,7 +23,7 @@ from diamond.compiler.step.secret_noise import KEY_WORDS
 from diamond.compiler.step.task import EXAMPLE_INDICES, KEYS, NOISE_SCALES, WEIGHTS
 from diamond.dsl.legality.privacy import count_group_devices
 from diamond.dsl.vocabulary import Private, Scheme
-from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.array_dataset import ArrayDataset, LocalDataset
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     Batch,
@@ -86,18 +86,21 @@ class Sampling:
     """How a private run fills its batches. All of it is public.
 
     Attributes:
-        privacy: The promise.
+        privacy: The scheme's `epsilon`, `delta` and `clip`.
         batch: The expected number of examples in a step, over all parts.
         num_parts: Into how many equal parts a batch is cut.
-        room: The rows of a part, with padding.
-        num_devices: Those of the mesh, which share a batch equally.
-        group_size: Those that add one noise together.
+        max_sample: The most examples in a part. A larger sample is thinned at random.
+        room: The rows of a part, which are `max_sample` or more. The rest is padding
+            of weight 0, so the noise does not depend on it.
+        num_devices: The number of devices in the mesh, which share a batch equally.
+        group_size: The number of devices that together add one whole noise.
         site_rows: The training rows of each site, or of the whole data.
     """
 
     privacy: Private
     batch: int
     num_parts: int
+    max_sample: int
     room: int
     num_devices: int
     group_size: int
@@ -118,7 +121,7 @@ class Sampling:
         expected, promise = self.batch / self.num_parts, self.privacy
         return max(
             calibrate_sigma(
-                Mechanism(num_rows, expected, self.room, steps),
+                Mechanism(num_rows, expected, self.max_sample, steps),
                 promise.epsilon,
                 promise.delta,
             )
@@ -141,10 +144,11 @@ def plan_sampling(scheme: Scheme, data: Dataset, num_processes: int) -> Sampling
     batch = next(iter(data.example_shapes().values())).shape[0]
     expected = batch * part_size / num_devices
     multiple = part_size * scheme.train.accumulate
-    room = math.ceil((expected + HEADROOM * math.sqrt(expected)) / multiple) * multiple
+    max_sample = math.ceil(expected + HEADROOM * math.sqrt(expected))
+    room = math.ceil(max_sample / multiple) * multiple
     num_parts = num_devices // part_size
-    fields = batch, num_parts, room, num_devices, group_size, tuple(site_rows)
-    return Sampling(scheme.train.privacy, *fields)
+    fields = batch, num_parts, max_sample, room, num_devices, group_size
+    return Sampling(scheme.train.privacy, *fields, tuple(site_rows))
 
 
 class PrivateBatches:
@@ -155,7 +159,8 @@ class PrivateBatches:
         sampling: How they are drawn.
         steps: The number of draws that the noise is calibrated for.
         charge: Counts a draw for each of some parts, or raises.
-        num_processes: Those that share the mesh.
+        num_processes: The number of processes that share the mesh.
+        refund: Takes a number of draws of some parts out of the count again.
     """
 
     def __init__(
@@ -165,9 +170,11 @@ class PrivateBatches:
         steps: int,
         charge: Callable[[range], None],
         num_processes: int = 1,
+        refund: Callable[[range, int], None] = lambda parts, count: None,
     ) -> None:
         self._data, self._sampling, self._charge = data, sampling, charge
-        self._num_processes = num_processes
+        self._num_processes, self._refund = num_processes, refund
+        self._parts = range(0)  # A process draws the same parts of every batch.
         sites = data.datasets if isinstance(data, SiteDataset) else {0: data}
         self._sites = {site: to_rows(number_examples(x)) for site, x in sites.items()}
         self._steps = steps
@@ -190,16 +197,24 @@ class PrivateBatches:
                 "`privacy` needs each process's devices side by side in the mesh: give "
                 "the outermost axis one member for each process"
             )
-        parts = range(start // room, stop // room)
+        parts = self._parts = range(start // room, stop // room)
         self._charge(parts)
         return concat_batches([self._draw(part) for part in parts])
+
+    def put_back(self, count: int) -> None:
+        """Stops counting `count` batches, which the caller must discard unused.
+
+        It also frees the draws that the budget has reserved, so call it at every stop.
+        """
+        self._refund(self._parts, count)
 
     def _draw(self, part: int) -> Batch:
         sampling, room = self._sampling, self._sampling.room
         site, index = divmod(part, sampling.parts_per_site)
         data: ArrayDataset = self._sites[site]
         own = data.train_rows[index :: sampling.parts_per_site]
-        chosen = draw_sample(len(own), sampling.batch / sampling.num_parts, room)
+        expected = sampling.batch / sampling.num_parts
+        chosen = draw_sample(len(own), expected, sampling.max_sample)
         # Padding is computed like any example, so the time of a step tells nothing.
         rows = own[np.pad(chosen, (0, room - len(chosen)))]
         # The mean over devices then divides by the expected batch, never the actual.
@@ -211,3 +226,9 @@ class PrivateBatches:
             KEYS: draw_secret_bits(room, KEY_WORDS // 2).view(np.uint32),
             EXAMPLE_INDICES: draw_secret_bits(room).astype(np.uint32),
         }
+
+
+def find_private_batches(data: Dataset) -> PrivateBatches | None:
+    """Returns the secret samples behind a run's batches, or None if it has none."""
+    whole = data.dataset if isinstance(data, LocalDataset) else data
+    return whole if isinstance(whole, PrivateBatches) else None

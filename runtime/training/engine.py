@@ -18,6 +18,7 @@ from diamond.runtime.checkpoints.identity import Meta
 from diamond.runtime.data import Batch, Dataset, Prefetcher
 from diamond.runtime.data.dataset import ALL_ROWS
 from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.privacy.sampling import find_private_batches
 from diamond.runtime.processes.arrays import average_local_shards
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.lineage import Numbers
@@ -218,7 +219,9 @@ def iter_steps(
         with as_misfit(f"step {step + 1:,}"):
             return engine.prepare(batch)
 
-    prefetcher = Prefetcher(read, int(state.step), stop)
+    private = find_private_batches(data)
+    put_back = private.put_back if private else lambda count: None
+    prefetcher = Prefetcher(read, int(state.step), stop, put_back=put_back)
     with prefetcher as batches:
         for batch in batches:
             state = engine.begin_step(state, pause)

@@ -157,12 +157,24 @@ class Session:
         return (self.sampling or self.plan).batch
 
     def open_batches(
-        self, run: RunDirectory, policies: Mapping[Path, Policy], note: LogFn
+        self,
+        run: RunDirectory,
+        policies: Mapping[Path, Policy],
+        note: LogFn,
+        *,
+        is_served: bool = False,
     ) -> Dataset:
         """Returns what the steps of a run read. See `budget.open_batches`."""
         data, count = self.data, self.peers.num_processes
         return open_batches(
-            self.scheme, data, self.sampling, run, policies, note, count
+            self.scheme,
+            data,
+            self.sampling,
+            run,
+            policies,
+            note,
+            count,
+            is_served=is_served,
         )
 
     @cached_property

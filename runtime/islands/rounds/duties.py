@@ -40,6 +40,9 @@ class Duties(Protocol):
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a batch shard. Another thread may call this."""
 
+    def put_back(self, count: int) -> None:
+        """Learns that no step has used the last `count` shards that were read."""
+
     def restore(self, instruction: Instruction) -> State:
         """Loads the checkpoint of `instruction.step`."""
 
@@ -84,6 +87,9 @@ class SharedDuties:
     def read_shard(self, shard_id: int) -> Batch:
         """Reads a batch shard of any rank."""
         return self._job.read_to_train(shard_id)
+
+    def put_back(self, count: int) -> None:
+        """Does nothing, since these shards can be read again at no cost."""
 
     def restore(self, instruction: Instruction) -> State:
         """Loads the checkpoint, merging the replicas that it has."""

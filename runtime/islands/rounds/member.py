@@ -139,7 +139,10 @@ class RoundMember:
             self._sit_out(len(ids))
             ids = ()
         with Prefetcher(
-            lambda i: self._duties.read_shard(ids[i]), len(metrics), len(ids)
+            lambda i: self._duties.read_shard(ids[i]),
+            len(metrics),
+            len(ids),
+            put_back=self._duties.put_back,
         ) as batches:
             for batch in batches:
                 try:

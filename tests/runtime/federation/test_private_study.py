@@ -1,8 +1,10 @@
 """A served run with differential privacy: what leaves a site, and what it spends."""
 
 import json
+import signal
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,13 +12,16 @@ from diamond.compiler.step.task import KEYS
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
 from diamond.runtime.cli.join import _load_served_scheme
-from diamond.runtime.failures import InvalidSchemeError, SetupError
+from diamond.runtime.failures import InvalidSchemeError, RunInterruptedError, SetupError
+from diamond.runtime.federation.leaving import LeavingLink
 from diamond.runtime.federation.meter import MeteredLink
 from diamond.runtime.federation.rehearsal import rehearse_site
 from diamond.runtime.federation.study import check_site_scheme
+from diamond.runtime.islands.messages import READY, Message
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.privacy.ledger import Booking, edit_ledger, read_ledger
 from diamond.runtime.privacy.sampling import PrivateBatches
+from diamond.runtime.system.stop_signals import raise_on_stop_signals
 from tests.helpers.studies import PATIENCE, TABLE, Consortium, kill, write_scheme
 
 POLICY = load_text("policy { epsilon = 5; delta = 1e-4 }")[0].policy
@@ -148,3 +153,49 @@ def test_a_site_is_told_its_budget_and_of_a_large_delta(tmp_path, monkeypatch):
     policies = {tmp_path / "policy.ledger": replace(POLICY, delta=0.5)}
     rehearse_site(scheme, 0, policies, notes.append)
     assert any("other runs have spent 1.5 of epsilon = 5" in x for x in notes)
+
+
+@pytest.mark.parametrize(
+    ("then", "expected"),
+    [("done", ["leave", "done"]), ("signal", []), (READY, []), ("waiting", [])],
+)
+def test_a_signal_lets_a_site_finish_its_round(then, expected):
+    sent, notes, train = [], [], Message({"kind": "train"})
+    inner = SimpleNamespace(send=lambda x: sent.append(x.kind), receive=lambda: train)
+    link, scheme = LeavingLink(inner, notes.append), load_text(write_study())[0]
+
+    def attend():
+        if then != "waiting":
+            link.receive()
+        signal.raise_signal(signal.SIGTERM)
+        if then == "signal":
+            signal.raise_signal(signal.SIGTERM)
+        link.send(Message({"kind": then}))
+        raise ConnectionError
+
+    stopping = raise_on_stop_signals("stopped")
+    with pytest.raises(RunInterruptedError), stopping, link.defer_signals(scheme):
+        attend()
+    assert sent == expected and len(notes) == (then != "waiting")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("masked", ["true", "false"])
+def test_a_site_that_is_stopped_costs_no_site_a_step(tmp_path, monkeypatch, masked):
+    clauses = f"{LOCAL}; centralization = allreduce(masked = {masked})"
+    study = Consortium(tmp_path, write_study(clauses), monkeypatch)
+    receive, stops = LeavingLink.receive, [4, 8]
+
+    def stop_in_two_rounds(link):
+        message = receive(link)
+        header = message.header
+        is_site_1 = message.kind == "train" and header["rank"] == 1
+        if is_site_1 and not header["ends_run"] and header["step"] in stops:
+            stops.remove(header["step"])
+            link._on_signal(lambda *_: kill(), signal.SIGTERM, None)
+        return message
+
+    monkeypatch.setattr(LeavingLink, "receive", stop_in_two_rounds)
+    assert study.train(POLICY).steps == 16 and not stops
+    assert [count_draws(study, site) for site in range(2)] == [16, 16]
+    assert study.coordinator.count("all have saved") == 2

@@ -1,7 +1,10 @@
 """No way of running again spends more than a run, or a policy, allows."""
 
 import json
+import re
 import shutil
+import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -9,17 +12,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import diamond
 from diamond.compiler.step.task import KEYS, NOISE_SCALES, WEIGHTS
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy, Private
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.data import Prefetcher
 from diamond.runtime.data.open_scheme import open_scheme_data
-from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.failures import DataError, RunInterruptedError, SetupError
 from diamond.runtime.privacy import sampling
 from diamond.runtime.privacy.accounting import Mechanism, compute_epsilon
 from diamond.runtime.privacy.budget import check_budgets, open_batches
-from diamond.runtime.privacy.ledger import read_ledger
+from diamond.runtime.privacy.ledger import edit_ledger, read_ledger
 from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.private import write_private
 
@@ -70,6 +75,70 @@ def test_repeated_steps_count_over_restarts(start, policy):
         first.batch_at(0)
     assert draw_all(start(policy=policy, notes=notes)) == ALLOWED - 7
     assert "the run stops at step 6" in notes[-1]
+
+
+def count_drawn(path):
+    [booking] = read_ledger(path).runs.values()
+    return booking.num_drawn
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_only_draws_that_nothing_has_used_are_put_back(start, tmp_path, fails):
+    batches, is_ahead = start(train="steps = 9000"), threading.Event()
+
+    def read(step):
+        batch = batches.batch_at(step)
+        if step == 5:
+            is_ahead.set()
+            if fails:  # The error tells of the sample, which therefore counts.
+                raise DataError("a sampled row cannot be read")
+        return batch
+
+    ledgers = tmp_path / "run/privacy.json", tmp_path / "site.diamond.budget"
+    with Prefetcher(read, 0, 100, put_back=batches.put_back) as ahead:
+        next(ahead), next(ahead)
+        assert is_ahead.wait(60)
+        assert [*map(count_drawn, ledgers)] == [10, 10]  # A kill leaves the reserve.
+    assert [*map(count_drawn, ledgers)] == [2 + fails] * 2
+    batches.batch_at(0)
+    assert [*map(count_drawn, ledgers)] == [12 + fails] * 2
+
+
+@pytest.mark.parametrize("steps", [100, 4000])
+def test_a_run_that_follows_the_advice_survives_the_worst_crash(start, tmp_path, steps):
+    notes = []
+    start(train=f"steps = {steps}", notes=notes)
+    every = int(re.search(r"set `checkpoint` to at most (\d+)", notes[-1])[1])
+    start(train=f"steps = {steps}; checkpoint = {every + 1}", notes=(late := []))
+    train = f"steps = {steps}; checkpoint = {every}"
+    batches = start(train=train, notes=notes)
+    assert "`checkpoint`" in late[-1] and "`checkpoint`" not in notes[-1]
+    for _ in range(every + 4):  # It dies as it saves, with four batches read ahead.
+        batches.batch_at(0)
+    start(train=train, notes=notes)
+    assert not any("stops at step" in note for note in notes)
+
+
+def test_a_resumed_run_may_accumulate_and_keeps_its_mechanism(start, monkeypatch):
+    def draw(accumulate):
+        batch = start(train=f"accumulate = {accumulate}").batch_at(0)
+        weights = batch[WEIGHTS]
+        return len(weights), np.count_nonzero(weights), batch[NOISE_SCALES][0]
+
+    # Every sample is too large, and is thinned to the room that the noise allows for.
+    monkeypatch.setattr(sampling, "draw_sample", lambda n, _, room: np.arange(room))
+    sizes, counts, noises = zip(*map(draw, (4, 1, 8)), strict=True)
+    assert (sizes, counts, len({*noises})) == ((36, 34, 40), (34,) * 3, 1)
+
+
+def test_a_run_that_has_booked_its_padding_keeps_that_room(start, tmp_path):
+    start(policy=None).batch_at(0)
+    with edit_ledger(tmp_path / "run/privacy.json") as ledger:
+        [booking] = ledger.runs.values()
+        booking.sampling["padded rows of a part"] = 36
+    assert start(policy=None, train="accumulate = 8")._sampling.max_sample == 36
+    with pytest.raises(SetupError, match="a multiple of its first `accumulate`"):
+        start(policy=None)
 
 
 def test_all_draws_that_a_run_can_make_spend_just_its_epsilon(start, tmp_path):
@@ -229,6 +298,27 @@ def test_an_old_checkpoint_uses_the_budget_up_and_leaves_a_model(call):
 
 
 @pytest.mark.slow
+def test_orderly_stops_and_a_change_of_accumulate_cost_no_step(tmp_path):
+    def train(stop_at=None, more=""):
+        stops = [stop_at] if stop_at else []
+
+        def log(metrics, step):
+            if stops and step >= stops[0]:
+                stops.clear()
+                signal.raise_signal(signal.SIGINT)
+
+        text = write_private(train=f"steps = 60; evaluate = 10; {more}")
+        return diamond.run(load_text(text)[0], tmp_path, progress=False, log=log)
+
+    for step in (10, 20, 30):
+        with pytest.raises((KeyboardInterrupt, RunInterruptedError)):
+            train(step)
+        assert count_drawn(tmp_path / "privacy.json") == step
+    assert train(more="accumulate = 4").steps == 60
+    assert count_drawn(tmp_path / "privacy.json") == 60
+
+
+@pytest.mark.slow
 def test_equal_seeds_give_other_models(call):
     Path("a.diamond").write_text(write_private())
     outputs = [call(f"run a.diamond --out {x} --format json")[1] for x in "ab"]
@@ -242,7 +332,13 @@ def test_a_sweep_stays_within_its_policy(call):
     code, _, notes = call("sweep a.diamond --trials 3 --no-prune")
     assert code == 1 and "they add up" in notes
     Path("a.diamond").write_text(text + "\npolicy { epsilon = 7; delta = 1e-4 }")
-    code, _, notes = call("sweep a.diamond --trials 3 --no-prune")
-    assert code == 2 and "6 is spent" in notes
+    code, table, _ = call("sweep a.diamond --trials 3 --no-prune")
+    assert code == 0 and "2 finished" in table and "raise the policy's `eps" in table
+    best = re.search(r"its model +(\S+)", table)[1]
+    for shown in (table, call(f"status {best}")[1]):
+        assert "2 trials costs their total, epsilon = 6 and delta = 2e-05" in shown
     bookings = [read_ledger(x).runs for x in Path().rglob("trial-*/privacy.json")]
     assert sum(x.num_drawn > 0 for each in bookings for x in each.values()) == 2
+    Path("a.diamond").write_text(text + "\npolicy { epsilon = 9; delta = 1e-4 }")
+    [found] = json.loads(call("sweep a.diamond --trials 3 --no-prune --format json")[1])
+    assert (found["privacy"]["epsilon"], found["privacy"]["trials"]) == (9, 3)
