@@ -9,6 +9,7 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import format_count, format_seconds, format_table
 from diamond.dsl.vocabulary.vary import Range
 from diamond.runtime.console.tables import fit_table
+from diamond.runtime.sweeps.privacy import count_spent, describe_choice
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.standings import Standings
 from diamond.runtime.sweeps.trial import Trial
@@ -62,6 +63,8 @@ def describe_search(
     if best := search.best:
         notes.append(["best", format_command(search, best, plugins)])
         notes.append(["its model", str(search.find_run(best))])
+        if choice := describe_choice(search):
+            notes.append(["privacy", choice])
         notes += [["note", text] for text in describe_edges(search, best)]
     if last := next((t for t in search.trials if t.status == "paused"), None):
         way_out = last.reason or "raise --for"
@@ -122,5 +125,6 @@ def search_to_json(
         "directory": str(search.directory),
         "picture": picture and str(picture),
         "best": best,
+        "privacy": count_spent(search),
         "trials": [t.to_json() | {"numbers": t.numbers} for t in search.trials],
     }

@@ -14,6 +14,7 @@ from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.devices import keep_precision, set_precision
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.storage.lock import hold_lock
+from diamond.runtime.sweeps.privacy import record_choice
 from diamond.runtime.sweeps.search import Search, Subject
 from diamond.runtime.sweeps.shares import History, choose_next
 from diamond.runtime.sweeps.slices import Slice
@@ -64,6 +65,8 @@ def run_sweep(
     with contextlib.ExitStack() as stack:
         for search in searches:
             peers.run_on_first(partial(_claim, search, searches, stack))
+            if peers.rank == 0:  # A sweep that is interrupted has chosen too.
+                stack.callback(record_choice, search)
             ended = sum(trial.status != "paused" for trial in search.trials)
             more = f"{ended} have ended" if ended else "repeat the command to go on"
             note(f"{search.name}: trials are kept in {search.directory}; {more}")
@@ -87,7 +90,9 @@ def open_best(search: Search) -> TrainingResult | None:
         session = search.programs.prepare(search.subject.load(best))
         set_precision(session.scheme.train.precision)
         out = search.find_run(best)
-        return run_session(session, out, NoProgress(), ledger_dir=out.parent)
+        result = run_session(session, out, NoProgress(), ledger_dir=out.parent)
+    peers.run_on_first(partial(record_choice, search))  # The run rewrote its promise.
+    return result
 
 
 def _claim(

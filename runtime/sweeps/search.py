@@ -34,8 +34,14 @@ from diamond.runtime.devices import keep_precision
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.monitoring.status import read_run_info
 from diamond.runtime.policy.daily_limit import check_varied
+from diamond.runtime.privacy.ledger import Booking, read_ledger
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.storage.run_layout import JOURNAL_FILE, TRIAL_PREFIX, RunDirectory
+from diamond.runtime.storage.run_layout import (
+    JOURNAL_FILE,
+    PRIVACY_FILE,
+    TRIAL_PREFIX,
+    RunDirectory,
+)
 from diamond.runtime.sweeps.programs import Programs
 from diamond.runtime.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.sweeps.trial import Trial
@@ -214,6 +220,21 @@ class Search(Standings):
             return f"raise the policy's `bytes` above {format_bytes(sent + size)}"
         if size:
             self._journal.put(("bytes", trial.number), size)
+        return None
+
+    def check_budget(self, trial: Trial, scheme: Scheme) -> str | None:
+        """Ends the search, and says why, if a trial would exceed the privacy budget."""
+        privacy, policy = scheme.train.privacy, scheme.policy
+        if privacy is None or policy is None:
+            return None
+        # A paused trial has its booking already, under the name in its own ledger.
+        own = next(iter(read_ledger(self.find_run(trial) / PRIVACY_FILE).runs), "")
+        ledger = read_ledger(self.directory / PRIVACY_FILE)
+        booking = Booking(privacy.epsilon, privacy.delta, 0, {})
+        if name := ledger.find_exceeded(own, booking, policy):
+            self._is_exhausted = True
+            total = ledger.count_spent(name, own) + getattr(booking, name)
+            return f"raise the policy's `{name}` to {total:g}"
         return None
 
     def add_value(self, value: float, seconds: float) -> None:

@@ -108,7 +108,12 @@ class Slice(Progress):
     def _train(self, session: Session) -> Outcome:
         out, metric = self._search.find_run(self._trial), self._search.metric
         quota = self._trial, *find_quota_share(session.scheme, session.plan)
-        if refusal := self._peers.run_on_first(lambda: self._search.charge(*quota)):
+
+        def find_refusal() -> str | None:
+            search, scheme = self._search, session.scheme
+            return search.check_budget(self._trial, scheme) or search.charge(*quota)
+
+        if refusal := self._peers.run_on_first(find_refusal):
             return Outcome("paused", reason=refusal)
         _ = session.program  # Building it is no part of resuming.
         self._resuming_since = self._clock()
