@@ -31,6 +31,13 @@ EPILOG = "\n".join(
     ]
 )
 
+REAL_SITES = """
+`run` simulates the sites. With real ones, which need the extra `sites`, use:
+  as the coordinator  diamondc serve {name}.diamond --listen HOST:PORT --out runs/served
+  for each site N     diamondc invite runs/served --site N > invitation.txt
+  at that site        diamondc join invitation.txt --policy policy.diamond
+A site's policy.diamond is its budget: policy {{ epsilon = 8; delta = 1e-4 }}"""
+
 
 @click.command(epilog=EPILOG)
 @click.argument("name", type=click.Path(file_okay=False))
@@ -58,6 +65,8 @@ def new(name: str, template: str) -> None:
         print_note(
             f"this is the template {template}; --template {name} selects that one"
         )
+    if TEMPLATES[template].is_for_sites:
+        click.echo(REAL_SITES.format(name=scheme_name))
     click.echo("\nNext:")
     for command in _list_next_commands(directory, scheme_name, template):
         click.echo(f"  {command}")

@@ -28,6 +28,7 @@ class Template(NamedTuple):
         optional_module: A module of `extra` that the commands need.
         download: The command that gets a pretrained model.
         extra: The extra that installs `optional_module`.
+        is_for_sites: Whether the way to serve the study to real sites is shown too.
     """
 
     summary: str
@@ -36,6 +37,7 @@ class Template(NamedTuple):
     optional_module: str | None = None
     download: str | None = None
     extra: str = "data"
+    is_for_sites: bool = False
 
 
 def render_project(template: str, name: str) -> Files:
@@ -189,6 +191,7 @@ TEMPLATES = {
         _make_clinics,
         optional_module="dp_accounting",
         extra="privacy",
+        is_for_sites=True,
     ),
     "own-model": Template(
         "your own Flax model, in a Python file",

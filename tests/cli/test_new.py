@@ -103,6 +103,11 @@ def test_the_printed_commands_lead_to_a_chat(call, monkeypatch):
     assert run_diamondc(*sample[1:], "--prompt", "sky").stdout.endswith("\n")
 
 
+def test_the_private_template_shows_the_way_to_real_sites(call):
+    out = call("new", "p", "--template", "private")[1]
+    assert re.search(r"serve p\.diamond.*\n.*invite.*\n.*join .* --policy", out)
+
+
 def test_two_sites_learn_from_their_own_files(call):
     call("new", "p", "--template", "two-sites")
     code, out, _ = call(

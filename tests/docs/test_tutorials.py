@@ -186,12 +186,12 @@ def test_hospitals(reader: Reader) -> None:
     reader.follow("hospitals", varying="127.0.0.1")
     tables = []
     for name in ("simulated", "served"):
-        with (reader.folder / f"{name}.csv").open() as file:
+        with (reader.folder.parent / f"{name}.csv").open() as file:
             rows = csv.DictReader(file)
             tables.append({row["column"]: float(row["hazard_ratio"]) for row in rows})
     simulated, served = tables
     assert served == pytest.approx(simulated, rel=1e-9)
-    assert "0.70 (0.61 to 0.80)" in (reader.folder / "study.html").read_text()
+    assert "0.70 (0.61 to 0.80)" in (reader.folder.parent / "study.html").read_text()
 
 
 def test_decision(reader: Reader) -> None:
