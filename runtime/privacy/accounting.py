@@ -13,8 +13,8 @@ from scipy.optimize import brentq
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.extras import format_extra_command
 
-# The search for the noise moves in the logarithm of sigma. It ends at about 15 times less
-# and 700 times more noise than its first guess, whatever the accountant answers.
+# The search for the noise moves in the logarithm of sigma. Whatever the accountant
+# answers, it ends at about 15 times less or 700 times more noise than its first guess.
 _STRIDE, _TOLERANCE = 0.4, 2e-3
 _MAX_STRIDES_DOWN, _MAX_STRIDES_UP = 6, 16
 # The promise may fail for at most this share of the rows that a run samples at all.
