@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import json
+import os
 import random
 import re
 import shutil
@@ -10,6 +11,7 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -72,10 +74,14 @@ class Lab:
         self._stack.callback(process.kill)
         return process
 
-    def start_pair(self, hosts, *arguments, file="pair.diamond"):
+    def start_pair(self, hosts, *arguments, file="pair.diamond", caches=None):
         group = ["--coordinator", f"host{hosts[0]}:{PORT}", "--num-processes", 2]
+        command = ["run", file, *arguments, *group, "--process-id"]
+        disks = [
+            {"XDG_CACHE_HOME": f"{self.folder}/{x}"} for x in caches or ["disk"] * 2
+        ]
         return [
-            self.start("run", file, *arguments, *group, "--process-id", i, host=host)
+            self.start(*command, i, host=host, **disks[i])
             for i, host in enumerate(hosts)
         ]
 
@@ -249,6 +255,106 @@ def test_training_goes_on_while_the_store_is_away(lab):
     processes[1].terminate()
     output, _ = (finish(process, 128 + signal.SIGTERM) for process in processes)
     assert f"stopped after step {read_state(lab.download())[0]};" in output
+
+
+def list_local_steps(cache):
+    folders = (Path(x) for x, _, names in os.walk(cache) if "MANIFEST.json" in names)
+    return {int(x.name[5:]) for x in folders if ".pins" not in x.parts}
+
+
+def save_during_an_outage(lab, process, cache):
+    """Returns a step that is on the disk, and that the bucket will not get."""
+    lab.wait_for_checkpoint(process)
+    lab.store.set_faults("stall")
+    step = max(list_local_steps(cache), default=0) + 600
+    while max(list_local_steps(cache), default=0) <= step:
+        assert process.poll() is None, process.read()
+        time.sleep(0.1)
+    return step
+
+
+@pytest.mark.parametrize("caches", ["aa", "ab"], ids=["shared home", "own disks"])
+def test_checkpoints_of_an_outage_outlive_a_kill(lab, caches):
+    processes = lab.start_pair((1, 2), "--out", lab.url, *ENDLESS, caches=caches)
+    saved = save_during_an_outage(lab, processes[0], lab.folder / "a")
+    for process in processes:
+        process.kill()
+    for process in processes:
+        process.wait()
+    lab.store.set_faults("none")
+    lab.call("status", lab.url, XDG_CACHE_HOME=str(lab.folder / "a"))
+    assert lab.read_status()["checkpoint"] < saved
+    # The ranks change places, so that neither finds the copy of its own number.
+    length = f"--set=train.steps={max(list_local_steps(lab.folder / 'a')) + 10}"
+    options = [*ENDLESS[2:], length]
+    processes = lab.start_pair((2, 1), "--out", lab.url, *options, caches=caches[::-1])
+    output, _ = map(finish, processes)
+    assert (
+        int(re.search(r"checkpoint of step (\d+)\n", output.replace(",", ""))[1])
+        >= saved
+    )
+    assert not list_local_steps(lab.folder / "a") | list_local_steps(lab.folder / "b")
+    list(map(finish, lab.start_pair((1, 2), "--out=plain", *options)))
+    copy = lab.download()
+    assert read_state(copy) == read_state(lab.folder / "plain")
+    assert read_losses(copy) == read_losses(lab.folder / "plain")
+
+
+def test_launch_restarts_from_the_checkpoints_of_an_outage(lab):
+    cache = lab.folder / "cache"
+    command = ["launch", "pair.diamond", "--hosts=2", "--out", lab.url, *ENDLESS]
+    process = lab.start(*command, XDG_CACHE_HOME=str(cache))
+    saved = save_during_an_outage(lab, process, cache)
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+    for worker in children.read_text().split():
+        os.kill(int(worker), signal.SIGKILL)
+    lab.store.set_faults("none")
+    wait_for_text(process, "resuming from")
+    process.terminate()
+    output = finish(process, 128 + signal.SIGTERM).replace(",", "")
+    assert "sent the checkpoints that an earlier start had saved" in output
+    assert int(re.search(r"from the checkpoint of step (\d+)", output)[1]) >= saved
+
+
+def test_a_live_run_has_its_log_in_pieces_and_any_clock_sees_it_train(lab):
+    lab.call(
+        "run", "alone.diamond", "--out", lab.url, *ENDLESS[2:], "--set=train.steps=4000"
+    )
+    [first] = [x.read_bytes() for x in lab.download().glob("metrics*")]
+    process = lab.start("run", "alone.diamond", "--out", lab.url, *ENDLESS)
+    lab.wait_for_checkpoint(process, after=4000)
+    script = """if True:
+        import runpy, time
+        true_time = time.time
+        time.time = lambda: true_time() + 600
+        runpy.run_module("diamond.runtime.cli", run_name="__main__")
+    """
+    assert "training" in lab.call(script, "status", lab.url, program=["-c"], host=2)
+    process.kill()
+    process.wait()
+    copy, saved = lab.download(), lab.read_status()["checkpoint"]
+    # Small pieces are merged into the first only once they are eight times as long.
+    assert (copy / "metrics.jsonl").read_bytes() == first or saved > 8 * 4000
+    lab.call("run", "alone.diamond", "--out", copy, f"--set=train.steps={saved + 10}")
+    assert sorted(read_losses(copy)) == list(range(10, saved + 11, 10))
+
+
+def test_keys_that_are_replaced_in_their_file_are_read(lab):
+    script = f"""if True:
+        from pathlib import Path
+        from diamond.runtime.buckets.bucket import Bucket
+        text = "[default]\\naws_access_key_id = {KEY}\\naws_secret_access_key = %s"
+        Path("keys").write_text(text % "revoked")
+        bucket = Bucket(Path("s3/lab/renewed"))
+        Path("keys").write_text(text % "{SECRET}")
+        names = [str(i) for i in range(3)]
+        for name in names:
+            bucket.write(name, b"data", None)
+        bucket.delete(["absent", *names[1:]])
+        assert list(bucket.list_all()) == ["0"]
+    """
+    variables = {"AWS_ACCESS_KEY_ID": None, "AWS_SHARED_CREDENTIALS_FILE": "keys"}
+    lab.call(script, program=["-c"], **variables)
 
 
 def test_a_flipped_byte_falls_back_to_the_previous_checkpoint(lab):

@@ -1,41 +1,36 @@
-"""The objects below one prefix of a bucket, with errors that a user can act on.
+"""Lists, reads, writes and deletes the objects below one prefix of a bucket.
 
 Every write is one conditional request. Nothing is uploaded in parts, since obstore can
 put no condition on that, and the parts of a killed writer would stay and cost money.
 """
 
 import contextlib
-import re
-from collections.abc import Iterator
-from functools import cached_property
+import threading
+import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from diamond.runtime.buckets import clients
-from diamond.runtime.failures import SetupError, UnavailableError
+from diamond.runtime.buckets.errors import (
+    MissingError,
+    SlowError,
+    StoreError,
+    explain_error,
+)
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import is_plain_name
+from diamond.runtime.system.background import map_in_background
 
 PIECE_BYTES = 16 * 2**20  # The most that one request should carry.
 NUM_THREADS = 8
-QUICK_SECONDS, TRANSFER_SECONDS = 20, 300  # Limits for one request.
+QUICK_SECONDS = 20  # The time limit of a request that carries little.
+SLOW_BYTES_PER_SECOND = 110_000  # What a link of 1 Mbit/s carries besides headers.
+MAX_SLOWDOWN = 16
+LOOKUP_SECONDS = 5.0  # The least time between two searches for new credentials.
+MAX_DELETIONS = 1000  # S3 takes so many names in one request.
 Version = dict[str, str | None]  # S3 compares `e_tag`, and Google `version`.
-
-
-class StoreError(SetupError):
-    """A request has failed."""
-
-
-class AwayError(StoreError, UnavailableError):
-    """The store has not answered, or is overloaded. A write may have happened."""
-
-
-class MissingError(StoreError):
-    """The object does not exist."""
-
-
-class ConflictError(StoreError):
-    """The object is not in the version that the request named."""
+T = TypeVar("T")
 
 
 class Entry(NamedTuple):
@@ -47,32 +42,42 @@ class Entry(NamedTuple):
 
 
 class Bucket:
-    """A prefix, given as `parse_url` returns it. Methods raise `StoreError`."""
+    """A prefix, given as `parse_url` returns it. Methods raise `StoreError`.
+
+    Attributes:
+        url: The prefix as the user writes it.
+        endpoint: The address of the store, which no message may show.
+    """
 
     def __init__(self, location: Path) -> None:
         self._protocol, self._name, *parts = location.parts
         self._prefix = "".join(f"{part}/" for part in parts)
         self.url = f"{self._protocol}://{self._name}/{self._prefix}".rstrip("/")
-        self._quick = clients.connect(self._protocol, self._name, QUICK_SECONDS)
+        self._clients: dict[int, Any] = {}  # A client has a single time limit.
+        self._lock, self._next_lookup, self._slowdown = threading.Lock(), 0.0, 1
+        self.endpoint = clients.get_endpoint(self._connect(0))
 
-    @cached_property
-    def _patient(self) -> Any:
-        return clients.connect(self._protocol, self._name, TRANSFER_SECONDS)
+    def list_folder(self, folder: str = "") -> tuple[dict[str, Entry], set[str]]:
+        """Returns the objects and the folders that lie directly in a folder.
 
-    def list_top(self) -> set[str]:
-        """Returns the names of the objects and folders directly below the prefix."""
-        with self._explain_errors("listed"):
-            listing = self._quick.list_with_delimiter(self._prefix or None)
-        paths = [*listing["common_prefixes"], *(x["path"] for x in listing["objects"])]
-        return {path[len(self._prefix) :] for path in paths} - {""}
+        Like all names here, theirs are relative to the prefix.
+        """
+        path = (self._prefix + folder).rstrip("/")
+        listing = self._request("listed", lambda x: x.list_with_delimiter(path or None))
+        folders = {x[len(self._prefix) :] for x in listing["common_prefixes"]}
+        entries = self._to_entries(listing["objects"], {folder, *folders})
+        return entries, set(filter(is_plain_name, folders))
 
     def list_all(self, folder: str = "") -> dict[str, Entry]:
-        """Returns all objects below a folder, over any number of pages."""
-        with self._explain_errors("listed"):
-            listing = self._quick.list(self._prefix + folder or None).collect()
+        """Returns the objects below a folder, at any depth."""
+        path = self._prefix + folder or None
+        listing = self._request("listed", lambda x: x.list(path).collect())
+        paths = (Path(x["path"][len(self._prefix) :]) for x in listing)
+        return self._to_entries(listing, {str(y) for x in paths for y in x.parents})
+
+    def _to_entries(self, listing: list[Any], folders: set[str]) -> dict[str, Entry]:
         entries = {x["path"][len(self._prefix) :]: _to_entry(x) for x in listing}
         # Consoles and mounts mark a folder with an empty object of its name.
-        folders = {str(parent) for name in entries for parent in Path(name).parents}
         return {
             name: entry
             for name, entry in entries.items()
@@ -81,96 +86,108 @@ class Bucket:
 
     def find(self, name: str) -> Entry | None:
         """Describes an object, or returns None if there is none."""
-        with contextlib.suppress(MissingError), self._explain_errors("read"):
-            return _to_entry(self._quick.head(self._prefix + name))
+        with contextlib.suppress(MissingError):
+            return _to_entry(
+                self._request("read", lambda x: x.head(self._prefix + name))
+            )
         return None
 
     def read(self, name: str) -> tuple[bytes, Entry]:
         """Returns a small object and its description."""
-        with self._explain_errors("read"):
-            response = self._quick.get(self._prefix + name)
+
+        def get(client: Any) -> tuple[bytes, Entry]:
+            response = client.get(self._prefix + name)
             entry = _to_entry(response.meta)
             return bytes(response.bytes()), entry
+
+        return self._request("read", get)
+
+    def read_clock(self) -> float:
+        """Returns the store's own time, in seconds since 1970."""
+        return clients.read_clock(self._connect(0), QUICK_SECONDS)
 
     def download(self, name: str, entry: Entry, path: Path) -> None:
         """Copies one version of an object to a file, which appears only when whole."""
         path.parent.mkdir(parents=True, exist_ok=True)
         options: dict[str, Any] = {"if_match": entry.version["e_tag"]}
+
+        def get(client: Any) -> Any:
+            return client.get(self._prefix + name, options=options).bytes()
+
         with files.open_atomic(path) as file:
             for start in range(0, entry.size, PIECE_BYTES):
-                options["range"] = start, min(start + PIECE_BYTES, entry.size)
-                with self._explain_errors("read"):
-                    response = self._patient.get(self._prefix + name, options=options)
-                    piece = response.bytes()
-                file.write(piece)
+                size = min(PIECE_BYTES, entry.size - start)
+                options["range"] = start, start + size
+                file.write(self._request("read", get, size))
 
     def write(self, name: str, data: bytes, replaces: Version | None) -> Version:
         """Writes an object if it is in the version `replaces`, or for None, absent."""
-        client = self._quick if len(data) < 2**16 else self._patient
-        with self._explain_errors("written"):
-            mode = {k: v for k, v in replaces.items() if v} if replaces else "create"
+        mode = {k: v for k, v in replaces.items() if v} if replaces else "create"
+
+        def put(client: Any) -> Version:
             return dict(client.put(self._prefix + name, data, mode=mode))
 
-    def delete(self, name: str) -> None:
-        """Deletes an object, unless it is gone."""
-        with contextlib.suppress(MissingError), self._explain_errors("cleaned up"):
-            self._quick.delete(self._prefix + name)
+        return self._request("written", put, len(data))
 
-    @contextlib.contextmanager
-    def _explain_errors(self, verb: str) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:  # obstore raises built-in errors and its own.
-            text = f"{type(error).__name__} {error}"
-            cls, reason = next(x[1:] for x in _REASONS if re.search(x[0], text, re.S))
-            if code := re.search(r"<Code>(\w{1,40})</Code>", text):
-                reason += f" ({code[1]})"
-            raise cls(f"{self.url} cannot be {verb}: {reason}") from None
+    def delete(self, names: list[str]) -> None:
+        """Deletes those of the objects that exist, in as few requests as possible."""
+
+        def delete_batch(batch: list[str]) -> None:
+            paths = [self._prefix + name for name in batch]
+            try:
+                self._request("cleaned up", lambda x: x.delete(paths))
+            except MissingError:
+                # Google's client abandons the others at an object that is gone.
+                if len(batch) > 1:
+                    map_in_background(lambda x: delete_batch([x]), batch, NUM_THREADS)
+
+        for start in range(0, len(names), MAX_DELETIONS):
+            delete_batch(names[start : start + MAX_DELETIONS])
+
+    def _request(self, verb: str, send: Callable[[Any], T], size: int = 0) -> T:
+        """Calls `send` with a client, and again if more time or new keys may help."""
+        may_look_up = True
+        while True:
+            slowdown, client = self._slowdown, self._connect(size)
+            started = time.monotonic()
+            try:
+                result = send(client)
+            except Exception as error:  # obstore raises built-in errors and its own.
+                failure = explain_error(error, f"{self.url} cannot be {verb}")
+            else:
+                # Once the link is fast again, a dead connection should show sooner.
+                if (time.monotonic() - started) * SLOW_BYTES_PER_SECOND < size - 2**16:
+                    self._slowdown = 1
+                return result
+            if type(failure) is SlowError and size > 2**16 and slowdown < MAX_SLOWDOWN:
+                # The link may be slower still, or shared with other processes.
+                self._slowdown = 4 * slowdown
+            elif type(failure) is StoreError and may_look_up:
+                # A login tool may have replaced the keys, which a client reads only
+                # once. Any refusal counts, since that of a HEAD gives no reason.
+                may_look_up = False
+                if time.monotonic() >= self._next_lookup:
+                    self._next_lookup = time.monotonic() + LOOKUP_SECONDS
+                    self._clients = {}
+            else:
+                raise failure
+
+    def _connect(self, size: int) -> Any:
+        """Returns a client whose time limit lets `size` bytes through a slow link.
+
+        The limit covers a whole request however well it goes, and all threads share
+        the link. Limits rise in large steps, so that there are few clients.
+        """
+        seconds = QUICK_SECONDS
+        while seconds * SLOW_BYTES_PER_SECOND < size * NUM_THREADS * self._slowdown:
+            seconds *= 4
+        with self._lock:
+            known = self._clients
+            if seconds not in known:
+                known[seconds] = clients.connect(self._protocol, self._name, seconds)
+            return known[seconds]
 
 
 def _to_entry(meta: dict[str, Any]) -> Entry:
     version = {"e_tag": meta["e_tag"], "version": meta["version"]}
     return Entry(meta["size"], meta["last_modified"].timestamp(), version)
-
-
-NO_CONDITIONS = (
-    "the store has no conditional writes, without which two runs could overwrite each "
-    "other; use a newer version of it, or a shared file system"
-)
-# The first pattern that is found in an error's class and text applies. A failed listing
-# has no class of its own.
-_REASONS = (
-    (
-        "NoSuchBucket",
-        StoreError,
-        "there is no such bucket; create it, or mend its name",
-    ),
-    ("^(AlreadyExists|Precondition)Error", ConflictError, "it has just been changed"),
-    ("^(File)?NotFoundError", MissingError, "an object has just been deleted"),
-    (
-        "redirect without LOCATION|<Code>AuthorizationHeaderMalformed",
-        StoreError,
-        "the bucket is in another region; set AWS_REGION",
-    ),
-    (
-        "^(PermissionDenied|Unauthenticated)Error|status code: 40[13]|<Code>\\w+Token",
-        StoreError,
-        "access is denied; check the credentials, and that they may list, read, write "
-        "and delete there",
-    ),
-    ("status code: 501", StoreError, NO_CONDITIONS),
-    (
-        "token request",
-        StoreError,
-        "no credentials were obtained; set GOOGLE_APPLICATION_CREDENTIALS, or log in "
-        "with `gcloud auth application-default login`",
-    ),
-    (
-        "status code: (5|408|429)|<Code>RequestTimeout",
-        AwayError,
-        "the store is overloaded or out of order",
-    ),
-    ("status code: 4", StoreError, "the store refuses the request"),
-    ("^InvalidPath|Encountered object", StoreError, "an object's name is no path"),
-    ("", AwayError, "the store does not answer; check the network and the endpoint"),
-)

@@ -1,17 +1,32 @@
 """Makes obstore's clients from the variables and files that each cloud's tools read.
 
-No error here or in `bucket.py` repeats a library's text, which has the endpoint and may
-have the ID of a key.
+No error here repeats a library's text, which has the endpoint and may have the ID of a
+key.
 """
 
+import contextlib
+import email.utils
+import http.client
 import os
+import re
+import ssl
+import time
+import urllib.parse
+import urllib.request
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.failures import SetupError
+from diamond.runtime.buckets.errors import NO_LOGIN_SERVICE
+from diamond.runtime.failures import SetupError, UnavailableError
 from diamond.runtime.system.extras import format_extra_command
 
+METADATA_SECONDS = 5  # botocore by itself gives a host's metadata service one second.
+# These are botocore's errors for a login service that is away or overloaded.
+_LOGIN_OUTAGE = re.compile(
+    r"^(\w+Connection|ConnectionClosed|\w+Timeout)Error|\((Throttling|IDPCommunication)"
+    r"|HTTPStatusCode': (5|429)|attempting to retrieve container|200 response (5|429)"
+)
 # obstore repeats a request after 5xx, 408, 429 and a failed connection, with jitter.
 RETRIES = {
     "max_retries": 10,
@@ -25,6 +40,7 @@ def connect(protocol: str, bucket: str, timeout_seconds: int) -> Any:
 
     Raises:
         SetupError: If a library or the credentials are missing or malformed.
+        UnavailableError: If the service that gives out credentials is away.
     """
     options = {"timeout": timedelta(seconds=timeout_seconds)}
     make_client, settings = _SERVICES[protocol]
@@ -38,10 +54,83 @@ def connect(protocol: str, bucket: str, timeout_seconds: int) -> Any:
     except SetupError:
         raise
     except Exception as error:  # Neither library has one class for these.
+        _raise_if_login_is_away(error)
         raise SetupError(
             f"the settings for `{protocol}://` cannot be used "
             f"({type(error).__name__}): check {settings}"
         ) from None
+
+
+def get_endpoint(client: Any) -> str:
+    """Returns the address to which a client sends its requests."""
+    google = os.environ.get("GOOGLE_BASE_URL", "https://storage.googleapis.com")
+    return str(client.config.get("endpoint", google))
+
+
+def read_clock(client: Any, timeout_seconds: int) -> float:
+    """Returns the time in the `Date` of an answer from the store.
+
+    obstore hides that header. This request is not signed, since a refusal has it too.
+    Without an answer this host's time has to do, which only `status` relies on.
+    """
+    with contextlib.suppress(OSError, ValueError, http.client.HTTPException):
+        context = ssl.create_default_context()
+        if bundle := client.client_options.get("root_certificate"):
+            context.load_verify_locations(cadata=bundle.decode("ascii", "ignore"))
+        # This opener neither follows a redirect nor raises for a refusal.
+        opener = urllib.request.OpenerDirector()
+        opener.add_handler(urllib.request.ProxyHandler())
+        opener.add_handler(urllib.request.HTTPHandler())
+        opener.add_handler(urllib.request.HTTPSHandler(context=context))
+        request = urllib.request.Request(get_endpoint(client), method="HEAD")
+        with opener.open(request, timeout=timeout_seconds) as response:
+            return email.utils.parsedate_to_datetime(
+                response.headers["Date"]
+            ).timestamp()
+    return time.time()
+
+
+def _raise_if_login_is_away(error: Exception) -> None:
+    text = f"{type(error).__name__} {error} {getattr(error, 'response', '')}"
+    if _LOGIN_OUTAGE.search(text):
+        raise UnavailableError(f"{NO_LOGIN_SERVICE}: try again later") from None
+
+
+def _ask_host_for_role(session: Any) -> Any:
+    """Asks the host's metadata service again, and returns its credentials or None.
+
+    botocore finds none both on a host that has no role and when that service is slow.
+    Only the second is worth a restart.
+    """
+    import botocore.session
+    import botocore.utils
+
+    if os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
+        return None
+    names = ("ec2_metadata_service_endpoint", "ec2_metadata_service_endpoint_mode")
+    config = {name: session.get_config_variable(name) for name in names}
+    url = botocore.utils.IMDSFetcher(config=config).get_base_url()
+    connection = http.client.HTTPConnection(
+        urllib.parse.urlsplit(url).netloc, timeout=1
+    )
+    is_there = bool(
+        config[names[0]]
+    )  # Most hosts outside a cloud have no such service.
+    with contextlib.closing(connection), contextlib.suppress(OSError):
+        connection.connect()
+        is_there = True
+        connection.sock.settimeout(METADATA_SECONDS)
+        connection.request("GET", "/latest/meta-data/iam/security-credentials/")
+        if (status := connection.getresponse().status) < 500 and status != 429:
+            patient = botocore.session.Session()
+            patient.set_config_variable("metadata_service_timeout", METADATA_SECONDS)
+            patient.set_config_variable("metadata_service_num_attempts", 2)
+            # The status 200 comes with the name of a role, so the host has one.
+            if (credentials := patient.get_credentials()) or status != 200:
+                return credentials
+    if is_there:
+        raise UnavailableError(f"{NO_LOGIN_SERVICE}: try again later")
+    return None
 
 
 def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
@@ -50,8 +139,9 @@ def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
     from obstore.store import S3Store
 
     session = botocore.session.Session()
-    is_public = os.environ.get("AWS_SKIP_SIGNATURE", "").lower() in ("true", "1")
-    credentials = None if is_public else session.get_credentials()
+    is_public, credentials = _is_set("AWS_SKIP_SIGNATURE"), None
+    if not is_public:
+        credentials = session.get_credentials() or _ask_host_for_role(session)
     if credentials is None and not is_public:
         raise SetupError(
             f"there are no credentials for s3://{bucket}: set AWS_ACCESS_KEY_ID and "
@@ -61,7 +151,11 @@ def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
 
     def read_credentials() -> Any:
         assert credentials is not None  # Unsigned requests ask for none.
-        keys = credentials.get_frozen_credentials()
+        try:
+            keys = credentials.get_frozen_credentials()
+        except Exception as error:
+            _raise_if_login_is_away(error)
+            raise
         return {
             "access_key_id": keys.access_key,
             "secret_access_key": keys.secret_key,
@@ -86,15 +180,27 @@ def _connect_to_s3(bucket: str, options: dict[str, Any]) -> Any:
     if bundle := session.get_config_variable("ca_bundle"):
         options["root_certificate"] = Path(bundle).read_bytes()
     options["allow_http"] = place.endpoint_url.startswith("http:")
+    url = urllib.parse.urlsplit(place.endpoint_url.rstrip("/"))
+    style = (place.config.s3 or {}).get("addressing_style")
+    is_virtual = style == "virtual" or _is_set("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
+    # Some stores take the bucket only in the host's name, where obstore expects it.
+    if is_virtual and not url.netloc.startswith(f"{bucket}."):
+        url = url._replace(netloc=f"{bucket}.{url.netloc}")
     return S3Store(
         bucket,
         region=place.region_name,
-        endpoint=place.endpoint_url.rstrip("/"),
+        endpoint=url.geturl(),
+        virtual_hosted_style_request=is_virtual,
         skip_signature=is_public,
         credential_provider=read_credentials,
         client_options=options,
         retry_config=RETRIES,
     )
+
+
+def _is_set(variable: str) -> bool:
+    """Returns whether obstore would read an environment variable as true."""
+    return os.environ.get(variable, "").lower() in ("1", "true", "on", "yes", "y")
 
 
 def _connect_to_gcs(bucket: str, options: dict[str, Any]) -> Any:

@@ -101,12 +101,28 @@ def _list_patterns(scheme: Scheme) -> list[PurePosixPath]:
     return patterns
 
 
-def _list_matches(bucket: Bucket, pattern: PurePosixPath) -> dict[str, Entry]:
-    literal, *wildcards = re.split(r"[*?\[]", "/".join(pattern.parts))
-    if literal and not wildcards and (entry := bucket.find(literal)) and entry.size:
-        return {literal: entry}
-    listing = bucket.list_all(literal.rpartition("/")[0] if wildcards else literal)
-    return {k: v for k, v in listing.items() if _matches(k.split("/"), pattern.parts)}
+def _list_matches(
+    bucket: Bucket, pattern: PurePosixPath, folder: str = ""
+) -> dict[str, Entry]:
+    """Returns the objects that a glob matches, listing no folder that it cannot match.
+
+    `folder` has already matched as many parts of the glob as it has itself.
+    """
+    parts = list(PurePosixPath(folder).parts)
+    rest = list(pattern.parts[len(parts) :])
+    while rest and not re.search(r"[*?\[]", rest[0]):
+        parts.append(rest.pop(0))
+    path = "/".join(parts)
+    if path != folder and not rest and (entry := bucket.find(path)) and entry.size:
+        return {path: entry}
+    if not rest or rest[0] == "**":
+        entries = bucket.list_all(path)
+    else:
+        entries, folders = bucket.list_folder(path)
+        for name in sorted(folders):
+            if _matches([PurePosixPath(name).name], rest[:1]):
+                entries |= _list_matches(bucket, pattern, name)
+    return {k: v for k, v in entries.items() if _matches(k.split("/"), pattern.parts)}
 
 
 def _matches(parts: Sequence[str], pattern: Sequence[str]) -> bool:

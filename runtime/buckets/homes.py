@@ -2,29 +2,38 @@
 
 A run in a bucket is an ordinary run directory on the disk of each process that uses it.
 That copy starts with the logs and manifests, gets a checkpoint's shards when they are
-read, and is deleted when the process ends. `publisher.py` sends what is written to it.
+read, and is deleted when the process ends, unless it has a checkpoint that the bucket
+lacks. `publisher.py` sends what is written to it.
 """
 
-import atexit
 import contextlib
 import functools
+import json
 import os
 import re
-import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from diamond.runtime.buckets.bucket import (
-    NUM_THREADS,
-    Bucket,
+from diamond.runtime.buckets import unsent
+from diamond.runtime.buckets.bucket import NUM_THREADS, Bucket, Entry
+from diamond.runtime.buckets.errors import (
+    AwayError,
     ConflictError,
-    Entry,
     MissingError,
+    OutageError,
     StoreError,
 )
-from diamond.runtime.buckets.lease import NUM_TRIES, Lease, LeaseLostError, hold_lease
-from diamond.runtime.buckets.publisher import CHECKPOINT, LOST_FILE, Publisher
+from diamond.runtime.buckets.lease import (
+    NUM_TRIES,
+    Lease,
+    LeaseLostError,
+    find_live_owner,
+    hold_lease,
+)
+from diamond.runtime.buckets.logs import join_pieces, to_log_name
+from diamond.runtime.buckets.publisher import LOST_FILE, Publisher
+from diamond.runtime.buckets.uploader import CHECKPOINT, Uploader
 from diamond.runtime.failures import (
     PeerLostError,
     RunError,
@@ -53,15 +62,10 @@ from diamond.runtime.system.background import map_in_background
 NoteFn = Callable[[str], None]
 NOT_A_RUN = "is neither empty nor a run directory; choose another output directory"
 _EARLY_FILES = {CRASH_FILE, EVENTS_FILE}  # A supervisor may write them first.
-# What commands read of a run, besides shards.
-_INDEX = re.compile(
-    rf"{CHECKPOINT}(\.damaged\d*)?/{MANIFEST_FILE}|sites/sites\.json"
-    r"|(student-\d+/)?([^/]+\.jsonl?|(blocks|imported)/.+)"
-)
 
 
 class Disk:
-    """The home of a run on a disk, which needs nothing done.
+    """The home of a run on a disk, where whatever is written is already in its place.
 
     Attributes:
         is_shared: Whether all processes see the same directory.
@@ -72,8 +76,16 @@ class Disk:
     is_shared, url = True, ""
     way_to_space = "choose an output directory on another disk"
 
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
     def refresh(self) -> None:
         """Brings the logs and the list of checkpoints up to date."""
+        # The logs of a run that was copied from a bucket may still be in pieces.
+        with wrap_os_errors(
+            f"the pieces of the logs in {self._folder} cannot be joined"
+        ):
+            join_pieces(self._folder)
 
     def fetch(self, checkpoint: Path, names: Sequence[str]) -> None:
         """Gets those of a checkpoint's files that exist, for the caller to verify."""
@@ -123,26 +135,37 @@ class BucketCopy(Disk):
     def refresh(self) -> None:
         """Makes the copy equal to the bucket, except for shards."""
         # While the run trains, here or in a parent, its copy is ahead of the bucket.
-        if self._publisher or self._owner != _name_owner(os.getpid()):
+        if self._publisher or self._owner != unsent.name_owner(os.getpid()):
             return
         self._bucket = Bucket(self._location)  # The environment may have changed.
         with wrap_os_errors(f"{find_copies()} cannot be written"):
-            for _ in range(NUM_TRIES - 1):
-                # A live run may change an object after it was listed.
-                with contextlib.suppress(ConflictError, MissingError):
-                    self._fetch_index()
-                    return
-            self._fetch_index()
+            self._mirror()
+            # A fresh lock file tells `find_owner` that the run is alive.
+            if owner := find_live_owner(self._bucket):
+                files.write_atomic(self._folder, RUN_LOCK, json.dumps(owner).encode())
+
+    def _mirror(self) -> None:
+        unsent.set_aside(self._folder)  # In case that failed when a run here ended.
+        for _ in range(NUM_TRIES - 1):
+            # A live run may change an object after it was listed.
+            with contextlib.suppress(ConflictError, MissingError):
+                self._fetch_index()
+                return
+        self._fetch_index()
 
     def _fetch_index(self) -> None:
-        bucket, folder = self._bucket, self._folder
-        if RUN_INFO_FILE in (names := bucket.list_top()):
-            index = {k: v for k, v in bucket.list_all().items() if _INDEX.fullmatch(k)}
-        else:  # It may be the top of a large bucket, which is not worth listing.
-            index = {x: y for x in names & _EARLY_FILES if (y := bucket.find(x))}
-        self._fetched = {x: y for x, y in self._fetched.items() if index.get(x) == y}
+        bucket, folder, fetched = self._bucket, self._folder, self._fetched
+        index = _list_index(bucket)
+        # The pieces of a log are joined on the disk, so they are fetched together.
+        changed = {
+            to_log_name(x) for x in index | fetched if index.get(x) != fetched.get(x)
+        }
+        self._fetched = {
+            k: v for k, v in fetched.items() if to_log_name(k) not in changed
+        }
         # A checkpoint's shards stay for as long as its manifest does.
         kept = tuple(name.removesuffix(MANIFEST_FILE) for name in self._fetched)
+        kept += (unsent.RECORD_FILE,)
         for path in sorted(folder.rglob("*"), reverse=True):
             if path.is_dir():
                 with contextlib.suppress(OSError):
@@ -150,16 +173,14 @@ class BucketCopy(Disk):
             elif not path.relative_to(folder).as_posix().startswith(kept):
                 path.unlink()
         folder.mkdir(parents=True, exist_ok=True)
+        unsent.write_record(folder, None)
 
         def download(name: str) -> None:
             bucket.download(name, index[name], folder / name)
             self._fetched[name] = index[name]
 
         map_in_background(download, list(index.keys() - self._fetched), NUM_THREADS)
-        if RUN_LOCK in names:  # `find_owner` takes its age for that of the lease.
-            data, entry = bucket.read(RUN_LOCK)
-            files.write_atomic(folder, RUN_LOCK, data)
-            os.utime(folder / RUN_LOCK, (entry.modified, entry.modified))
+        join_pieces(folder)
 
     def fetch(self, checkpoint: Path, names: Sequence[str]) -> None:
         """Downloads the files that the copy lacks."""
@@ -184,7 +205,7 @@ class BucketCopy(Disk):
             self.refresh()  # A step that a live run has deleted is not corrupt.
 
     def list_shards(self, checkpoint: Path) -> list[str]:
-        """Lists the bucket."""
+        """Returns the shards that the bucket has of a checkpoint."""
         prefix = checkpoint.relative_to(self._folder).as_posix()
         return [x[len(prefix) + 1 :] for x in self._bucket.list_all(f"{prefix}/state")]
 
@@ -196,26 +217,31 @@ class BucketCopy(Disk):
             return
         with contextlib.ExitStack() as stack:
 
-            def take_lease() -> str:
-                self._bucket = Bucket(self._location)
-                names = self._bucket.list_top()
+            def take_lease() -> tuple[str, bool]:
+                entries, folders = self._bucket.list_folder()
+                names = {*map(to_log_name, entries), *folders}
                 if names - _EARLY_FILES - {RUN_LOCK} and RUN_INFO_FILE not in names:
                     raise SetupError(f"{self.url} {NOT_A_RUN}")
-                return stack.enter_context(hold_lease(self._bucket))
+                return stack.enter_context(hold_lease(self._bucket)), not names
 
-            writer = peers.run_on_first(take_lease)
+            def start_from_bucket() -> Uploader:
+                with fail_together(peers), wrap_os_errors(unwritable):
+                    self._mirror()
+                    lease.confirm()  # Fails if this host's endpoint is another store.
+                    return Uploader(folder, self._fetched, self._bucket, lease, note)
+
+            folder, unwritable = self._folder, f"{find_copies()} cannot be written"
             with fail_together(peers):
-                self.refresh()
-                (self._folder / RUN_LOCK).unlink(missing_ok=True)
-                lease = Lease(self._bucket, writer)
-                lease.confirm()  # Fails if this host's endpoint is another store.
-            scratch, channel = find_copies() / self._owner, peers.open_channel()
-            publisher = Publisher(
-                self._folder, scratch, self._bucket, lease, channel, note
-            )
+                self._bucket = Bucket(self._location)
+            writer, is_new = peers.run_on_first(take_lease)
+            lease = Lease(self._bucket, writer)
+            uploader = start_from_bucket()
+            with wrap_os_errors(unwritable):
+                if unsent.send_unsent(folder, uploader, peers, note, is_new):
+                    uploader = start_from_bucket()
+                publisher = Publisher(folder, uploader, peers.open_channel(), note)
             self._publisher, self._fetched = publisher, {}
-            stack.callback(setattr, self, "_publisher", None)
-            stack.callback(publisher.cancel)
+            stack.callback(self._release, note)
             try:
                 yield
                 peers.all_gather("done")  # Rank 0 has now written its last record.
@@ -230,16 +256,29 @@ class BucketCopy(Disk):
         try:
             publisher.close()
         except StoreError as error:
-            rescue = find_copies().with_name("unsent") / files.make_writer_id()
-            rescue.parent.mkdir(exist_ok=True)
-            self._folder.rename(rescue)
-            raise RunError(
-                f"{error}; what this process has saved is in {rescue}: copy the "
-                f"contents of each process's folder to {self.url}"
-            ) from None
+            advice = "run the same command again once the store can be written"
+            if place := unsent.set_aside(self._folder):
+                advice = (
+                    f"what this process has saved is in {place}: the same command "
+                    "sends it from this host, and resumes without it on others"
+                )
+            cls = OutageError if isinstance(error, AwayError) else RunError
+            raise cls(f"{error}; {advice}") from None
+
+    def _release(self, note: NoteFn) -> None:
+        """Stops uploading, and keeps what was not sent from being overwritten."""
+        assert self._publisher is not None
+        self._publisher.cancel()
+        self._publisher = None
+        with contextlib.suppress(OSError):  # The copy may be gone.
+            if place := unsent.set_aside(self._folder):
+                note(f"the checkpoints that {self.url} lacks are kept in {place}")
+            else:
+                unsent.write_record(self._folder, None)
 
     def check_held(self) -> None:
-        """Reads a file, since the publisher may be that of a parent process."""
+        """Raises `LeaseLostError` if another run has taken over the bucket."""
+        # The news comes in a file, since the publisher may be in a parent process.
         with contextlib.suppress(FileNotFoundError):
             raise LeaseLostError((self._folder / LOST_FILE).read_text())
 
@@ -250,7 +289,7 @@ _COPIES: dict[Path, BucketCopy] = {}
 def find_home(path: Path) -> Disk:
     """Returns the home of the run directory `path`. A student has its teacher's."""
     if show_urls(path) == str(path):
-        return Disk()
+        return Disk(path)
     if re.fullmatch(r"student-\d+", path.name) and path.parent in _COPIES:
         path = path.parent
     return _COPIES.setdefault(path, BucketCopy(path))
@@ -264,7 +303,7 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
     """
     if (location := parse_url(name)) is None:
         return files.to_local_path(name)
-    return find_copies() / _name_owner(os.getpid()) / location
+    return find_copies() / unsent.name_owner(os.getpid()) / location
 
 
 def open_to_read(name: str | os.PathLike[str]) -> Path:
@@ -274,18 +313,28 @@ def open_to_read(name: str | os.PathLike[str]) -> Path:
     return path
 
 
-@functools.cache
-def _name_owner(pid: int) -> str:
-    """Names this process's copies, and deletes those of processes that were killed."""
-    for directory in find_copies().glob("*"):
-        if files.has_exited(directory.name):
-            shutil.rmtree(directory, ignore_errors=True)
-    owner = files.make_writer_id()
-    directory = find_copies() / owner
+def _list_index(bucket: Bucket, run: str = "") -> dict[str, Entry]:
+    """Returns the objects that commands read of a run, besides shards.
 
-    @atexit.register
-    def delete_copies() -> None:
-        if os.getpid() == pid:  # A forked child inherits this function.
-            shutil.rmtree(directory, ignore_errors=True)
-
-    return owner
+    Only Diamond's own folders are listed. The user's may be large, or have a name that
+    ends a listing. `run` is empty, or a student's folder with a slash.
+    """
+    entries, folders = bucket.list_folder(run)
+    if not run and RUN_INFO_FILE not in entries:
+        return {k: v for k, v in entries.items() if to_log_name(k) in _EARLY_FILES}
+    index = {
+        name: entry
+        for name, entry in entries.items()
+        if to_log_name(name).endswith((".json", ".jsonl"))
+    }
+    wanted = ["sites/sites.json"] if "sites" in folders and not run else []
+    for folder in folders:
+        if folder in (f"{run}blocks", f"{run}imported"):
+            index |= bucket.list_all(folder)
+        elif folder == f"{run}checkpoints":
+            for name in bucket.list_folder(folder)[1]:
+                if re.fullmatch(rf"{CHECKPOINT}(\.damaged\d*)?", name):
+                    wanted.append(f"{name}/{MANIFEST_FILE}")
+        elif re.fullmatch(r"student-\d+", folder):
+            index |= _list_index(bucket, f"{folder}/")
+    return index | {name: entry for name in wanted if (entry := bucket.find(name))}

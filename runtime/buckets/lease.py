@@ -16,25 +16,20 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.buckets.bucket import (
+from diamond.runtime.buckets.bucket import Bucket, Version
+from diamond.runtime.buckets.errors import (
     NO_CONDITIONS,
-    NUM_THREADS,
     AwayError,
-    Bucket,
     ConflictError,
     MissingError,
-    StoreError,
-    Version,
 )
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.storage import files
 from diamond.runtime.storage.lock import LEASE_SECONDS, RUN_LOCK, make_in_use_error
 from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.system.background import map_in_background, run_in_background
+from diamond.runtime.system.background import run_in_background
 
 RENEW_SECONDS = 5.0  # Google allows one write a second to an object.
-# S3 refuses a client whose clock is off by 15 minutes, so an older lease is dead.
-STALE_SECONDS = 20 * 60
 NUM_TRIES = 8
 
 
@@ -43,15 +38,15 @@ class LeaseLostError(RunError):
 
 
 class Lease:
-    """Writes to a bucket for as long as its lease names `writer`. Any rank may."""
+    """Lets any rank write to a bucket for as long as `run.lock` names `writer`."""
 
     def __init__(self, bucket: Bucket, writer: str) -> None:
-        self._bucket, self._writer = bucket, writer
+        self._bucket, self.writer = bucket, writer
 
     def confirm(self) -> Version:
         """Returns the lease's version, or raises `LeaseLostError`."""
         owner, version, _ = _read_lease(self._bucket)
-        if version is None or owner.get("writer") != self._writer:
+        if version is None or owner.get("writer") != self.writer:
             raise LeaseLostError(
                 f"another run has taken over {self._bucket.url}, so this one stops and "
                 "saves nothing more; `diamondc status` shows the other"
@@ -77,7 +72,7 @@ class Lease:
         """Deletes objects that were listed earlier. obstore has no condition for it."""
         if names:
             self.confirm()
-            map_in_background(self._bucket.delete, names, NUM_THREADS)
+            self._bucket.delete(names)
 
 
 @contextlib.contextmanager
@@ -100,13 +95,20 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
 
     def renew() -> None:
         while not finished.wait(RENEW_SECONDS):
-            with contextlib.suppress(StoreError):
+            with contextlib.suppress(SetupError):  # A login may fail for a while.
                 write(lease.confirm())
         bucket.write(RUN_LOCK, b"", lease.confirm())
 
-    # After a lost answer, a conflict may be with this very write.
-    _try_write(functools.partial(write, _wait_until_free(bucket)))
-    winner, _, _ = _read_lease(bucket)
+    for _ in range(NUM_TRIES):
+        # A conflict does not say who has won. It may be with this very write, after a
+        # lost answer, or with a request that has failed too.
+        version = _wait_until_free(bucket)
+        _try_write(functools.partial(write, version))
+        winner, later, _ = _read_lease(bucket)
+        if winner and later != version:
+            break
+    else:
+        raise AwayError(f"{bucket.url} cannot be locked: the store reports conflicts")
     if winner.get("writer") != writer:
         raise make_in_use_error(bucket.url, winner)
     renewal = run_in_background(renew)
@@ -115,12 +117,22 @@ def hold_lease(bucket: Bucket) -> Iterator[str]:
         for wrong_version in (None, made_up):
             if _try_write(functools.partial(write, wrong_version)):
                 raise SetupError(f"{bucket.url} cannot be used: {NO_CONDITIONS}")
-        bucket.delete(f".{writer}")  # No such object, but it takes the permission.
+        # There is no such object, but the request shows whether deleting is allowed.
+        bucket.delete([f".{writer}"])
         yield writer
     finally:
         finished.set()
         with contextlib.suppress(TimeoutError):  # Unreleased, it expires.
             renewal.exception(timeout=RENEW_SECONDS)
+
+
+def find_live_owner(bucket: Bucket) -> dict[str, Any]:
+    """Returns the record of the lease's owner, or `{}` if it is no longer renewed."""
+    owner, _, modified = _read_lease(bucket)
+    if not owner:
+        return {}
+    # Both times are the store's, since this host's clock may be minutes off.
+    return owner if bucket.read_clock() - modified < LEASE_SECONDS else {}
 
 
 def _try_write(write: Callable[[], None]) -> bool:
@@ -137,11 +149,11 @@ def _try_write(write: Callable[[], None]) -> bool:
 
 def _wait_until_free(bucket: Bucket) -> Version | None:
     """Returns the version of a lease that has no living owner, or None if absent."""
-    owner, version, age = _read_lease(bucket)
+    owner, version, _ = _read_lease(bucket)
     # Clones of a virtual machine share their name, but not their processes.
     is_here = owner.get("boot") == _read_boot_id()
     has_exited = is_here and files.has_exited(str(owner.get("writer")))
-    if not owner or age > STALE_SECONDS or has_exited:
+    if not owner or has_exited:
         return version
     deadline = time.monotonic() + LEASE_SECONDS
     while time.monotonic() < deadline:
@@ -161,7 +173,7 @@ def _read_boot_id() -> str:
 
 
 def _read_lease(bucket: Bucket) -> tuple[dict[str, Any], Version | None, float]:
-    """Returns the owner's record or `{}`, the version, and the age in seconds."""
+    """Returns the owner's record or `{}`, the version, and the store's time of it."""
     try:
         data, entry = bucket.read(RUN_LOCK)
     except MissingError:
@@ -169,4 +181,4 @@ def _read_lease(bucket: Bucket) -> tuple[dict[str, Any], Version | None, float]:
     owner = {}
     with contextlib.suppress(ValueError, TypeError):
         owner = check_type(dict, parse_json(data))
-    return owner, entry.version, time.time() - entry.modified
+    return owner, entry.version, entry.modified

@@ -6,14 +6,15 @@ hosts. For those that do not, or have no `flock`, the file is also a lease: the 
 writes its host and PID into it and keeps refreshing its mtime, and others respect a
 fresh file.
 
-The lease is best effort. It fails if a host's clock differs from the file system's by
-more than `LEASE_SECONDS`. On such file systems, start a run on one host at a time.
+The lease's age is measured by the file system's clock alone, since a host's may differ.
+It is still best effort: a run that is frozen for `LEASE_SECONDS` loses it unnoticed.
 """
 
 import contextlib
 import json
 import os
 import platform
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -90,7 +91,7 @@ def _try_acquire(run_dir: Path, name: str) -> int | None:
         status = os.fstat(descriptor)
         # `flock` may not see a lock taken on another host, so check the lease as well.
         is_ruled_out = has_flock and owner.get("host", host) == host
-        if not is_ruled_out and _is_owner_alive(owner, status):
+        if not is_ruled_out and _is_owner_alive(run_dir, owner, status):
             raise make_in_use_error(run_dir, owner)
         # Another process may have replaced the file since we opened it (see below).
         if not os.path.samestat(status, (run_dir / name).lstat()):
@@ -142,12 +143,29 @@ def find_owner(run_dir: Path, name: str = RUN_LOCK) -> dict[str, Any] | None:
         owner = _read_owner(descriptor)
         status = os.fstat(descriptor)
     # A killed owner leaves its record behind, so check that it is still alive.
-    return owner if _is_owner_alive(owner, status) else None
+    return owner if _is_owner_alive(run_dir, owner, status) else None
 
 
-def _is_owner_alive(owner: dict[str, Any], status: os.stat_result) -> bool:
+def read_clock(directory: Path) -> float:
+    """Returns the time that the file system would now give a file in `directory`.
+
+    On a network file system that is the server's time. For a directory that cannot be
+    written, this host's time has to do.
+    """
+    # A run that starts meanwhile does not take a file with this prefix for the user's.
+    with (
+        contextlib.suppress(OSError),
+        tempfile.TemporaryFile(prefix=files.CLAIM_SUFFIX, dir=directory) as file,
+    ):
+        return os.fstat(file.fileno()).st_mtime
+    return time.time()
+
+
+def _is_owner_alive(
+    run_dir: Path, owner: dict[str, Any], status: os.stat_result
+) -> bool:
     """Returns whether the lease is fresh and, on this host, its process exists."""
-    if not owner or abs(time.time() - status.st_mtime) >= LEASE_SECONDS:
+    if not owner or abs(read_clock(run_dir) - status.st_mtime) >= LEASE_SECONDS:
         return False
     pid = owner.get("pid")
     if owner.get("host") == platform.node() and type(pid) is int and pid > 0:

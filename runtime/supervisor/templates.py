@@ -34,7 +34,8 @@ _K8S_BUCKET = (
 # The pods reach the bucket through their service account, or with the variables in the
 # secret `{name}`, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and,
 # for another store than Amazon's, AWS_ENDPOINT_URL. Checkpoints and data pass through
-# each pod's own disk, under ~/.cache, so request enough `ephemeral-storage`.""",
+# each pod's own disk, under ~/.cache, so request enough `ephemeral-storage`. That disk
+# goes with its pod, so new pods resume from the last checkpoint in the bucket.""",
     """          envFrom:
             - secretRef:
                 name: {name}

@@ -11,6 +11,8 @@ from pathlib import Path
 
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.buckets.homes import NOT_A_RUN, find_home
+from diamond.runtime.buckets.logs import join_pieces
+from diamond.runtime.buckets.unsent import RECORD_FILE
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.storage import files, lock
@@ -23,8 +25,8 @@ from diamond.runtime.storage.run_layout import (
 )
 from diamond.runtime.storage.visibility import refresh, wait_until_visible
 
-# A supervisor or an interrupted start may create these before `run.json` exists.
-_EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH_FILE, EVENTS_FILE)
+# A supervisor, an interrupted start or a bucket's copy creates these before `run.json`.
+_EARLY_FILES = (lock.RUN_LOCK, lock.RESTART_LOCK, CRASH_FILE, EVENTS_FILE, RECORD_FILE)
 # Not the user's either: a claim, and the names under which NFS and FUSE keep a deleted
 # file while it is open.
 _TRANSIENT_PREFIXES = (files.CLAIM_SUFFIX, ".nfs", ".fuse_hidden")
@@ -117,6 +119,7 @@ def _claim_directory(path: Path, stack: contextlib.ExitStack) -> str:
                 os.close(files.open_regular(path, file_name))
         for student in path.glob("student-*"):
             files.check_directory(student)
+        join_pieces(path)  # The run may have been copied from a bucket.
         return _read_lock(path)
     except OSError as error:
         file = f"`{Path(error.filename).name}`: " if error.filename else ""

@@ -31,6 +31,8 @@ def end_process():
         ("x.txt", ["x.txt"]),
         ("./b/*.txt", ["b/y.txt"]),
         ("**/*.txt", ["b/c/z.txt", "b/y.txt", "x.txt"]),
+        ("*/c/*.txt", ["b/c/z.txt"]),
+        ("?", ["b/c/z.txt", "b/y.md", "b/y.txt"]),
         ("b", ["b/c/z.txt", "b/y.md", "b/y.txt"]),
     ],
 )
@@ -38,6 +40,13 @@ def test_only_what_the_scheme_names_is_downloaded(memory, pattern, expected):
     for name in ("a/x.txt", "a/b", "a/b/y.txt", "a/b/y.md", "a/b/c/z.txt", "ab/x.txt"):
         memory.store.put(name, b"" if name == "a/b" else b"text")
     assert sorted(fetch(memory, pattern)[0]) == expected
+
+
+def test_folders_that_a_pattern_cannot_match_are_not_listed(memory):
+    for name in ("a/part1.txt", "a/parts/2.txt", "a/other/part3.txt"):
+        memory.store.put(name, b"text")
+    assert sorted(fetch(memory, "part*")[0]) == ["part1.txt", "parts/2.txt"]
+    assert memory.listings == ["a/parts"]
 
 
 def test_the_cache_follows_the_bucket(memory):

@@ -7,56 +7,27 @@ import time
 import types
 from pathlib import Path
 
-import numpy as np
 import pytest
+from obstore.exceptions import AlreadyExistsError
 
 from diamond.runtime.buckets import clients, lease, publisher
-from diamond.runtime.buckets.bucket import TRANSFER_SECONDS, Bucket
-from diamond.runtime.buckets.homes import find_home, open_to_read, to_run_path
+from diamond.runtime.buckets.bucket import QUICK_SECONDS, Bucket
+from diamond.runtime.buckets.homes import to_run_path
 from diamond.runtime.buckets.lease import Lease, LeaseLostError, hold_lease
-from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
+from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import _classify_failure, _make_failure
 from diamond.runtime.storage import files
-from diamond.runtime.training.run_directory import open_run
-
-URL = "s3://lab/run"
-
-
-@contextlib.contextmanager
-def training(note=pytest.fail):
-    """Yields a function that saves a step."""
-    with open_run(to_run_path(URL), "tiny", note=note) as run:
-        store = CheckpointStore(run.checkpoints)
-        store.recover()
-        yield lambda step: store.save(step, {"x": np.full(4, step)}, {})
-
-
-def wait_for_upload():
-    find_home(to_run_path(URL))._publisher.wait()
-
-
-def wait_until_idle():
-    while not find_home(to_run_path(URL))._publisher._last_complete:
-        time.sleep(0.01)
-
-
-def open_reader():
-    return CheckpointReader(open_to_read(URL) / "checkpoints", warn=pytest.fail)
-
-
-def restore(reader):
-    return reader.restore_latest({"x": np.zeros(4, int)})["x"][0]
-
-
-def list_steps(memory):
-    return sorted(
-        {int(x) for x in re.findall(r"step-(\d+)", str([*memory.read_all()]))}
-    )
-
-
-def fail(name):
-    raise OSError("connection refused")
+from tests.helpers.buckets import (
+    URL,
+    fail,
+    list_steps,
+    open_reader,
+    restore,
+    training,
+    wait_for_upload,
+    wait_until_idle,
+)
 
 
 def test_after_every_request_the_bucket_has_only_whole_checkpoints(memory):
@@ -129,6 +100,7 @@ def test_a_run_that_cannot_be_sent_is_kept(memory, monkeypatch):
     with pytest.raises(RunError, match="is in") as caught, training(print) as save:
         memory.before = fail
         save(1)
+    assert caught.value.exit_code == 69  # A scheduler tries again.
     folder = Path(re.search(r"is in (\S+):", str(caught.value))[1])
     assert restore(CheckpointReader(folder / "checkpoints")) == 1
 
@@ -243,13 +215,13 @@ def test_credentials_that_fail_once_lose_no_checkpoint(memory, monkeypatch):
     failures, notes = [SetupError("the login has expired")], queue.Queue()
 
     def connect(protocol, name, seconds):
-        if seconds == TRANSFER_SECONDS and failures:
+        if seconds > QUICK_SECONDS and failures:
             raise failures.pop()
         return memory
 
     monkeypatch.setattr(clients, "connect", connect)
     with training(notes.put):
-        (to_run_path(URL) / "long.json").write_bytes(bytes(2**16))
+        (to_run_path(URL) / "long.json").write_bytes(bytes(2**20))
     assert "the login has expired" in notes.get_nowait()
     assert "run/long.json" in memory.read_all()
 
@@ -308,3 +280,77 @@ def test_the_lease_of_a_cloned_machine_is_watched(memory, monkeypatch, is_releas
     outcome = contextlib.nullcontext() if is_released else refusal
     with outcome, hold_lease(Bucket(Path("s3/lab/run"))) as writer:
         assert writer.encode() in memory.read_all()["run/run.lock"]
+
+
+def test_a_lasting_error_at_the_end_is_not_worth_a_restart(memory, monkeypatch):
+    def deny(name):
+        raise OSError("status code: 403")
+
+    monkeypatch.setattr(publisher, "PATIENCE_SECONDS", 0)
+    with pytest.raises(RunError, match="denied") as caught, training(print) as save:
+        memory.before = deny
+        save(1)
+    assert caught.value.exit_code == 3
+
+
+def test_one_conflict_at_the_first_lock_is_tried_again(memory):
+    conflicts = [AlreadyExistsError("status code: 409")]
+
+    def conflict(name):
+        if conflicts:
+            raise conflicts.pop()
+
+    memory.before = conflict
+    with training() as save:
+        save(1)
+    assert list_steps(memory) == [1]
+
+
+def test_a_clock_that_is_ahead_takes_no_live_lease(memory, monkeypatch):
+    def renew(seconds=0):
+        record = {"writer": "live", "nonce": time.monotonic_ns()}
+        memory.store.put("run/run.lock", json.dumps(record).encode())
+
+    renew()
+    clock = {"monotonic": time.monotonic, "strftime": time.strftime, "sleep": renew}
+    clock["time"] = lambda: time.time() + 3600
+    monkeypatch.setattr(lease, "time", types.SimpleNamespace(**clock))
+    monkeypatch.setattr(lease, "LEASE_SECONDS", 60)
+    with pytest.raises(SetupError, match="in use"), training():
+        pass
+
+
+def test_only_diamonds_own_folders_are_listed(memory):
+    memory.store.put("run/run.json", b"{}")
+    for name in ("notes/a.png", "checkpoints/notes/a.png"):
+        memory.store.put(f"run/{name}", b"mine")
+    with training() as save:
+        for step in (1, 2, 3):
+            save(step)
+            wait_for_upload()
+    assert restore(open_reader()) == 3
+    assert list_steps(memory) == [2, 3]
+    assert all(re.match(r"run/checkpoints/step-\d+", x) for x in memory.listings)
+
+
+def test_a_checkpoint_is_deleted_in_two_requests(memory):
+    with training() as save:
+        save(1), save(2)
+        wait_for_upload()
+        memory.deletions.clear()
+        save(3)
+    assert len(memory.deletions) == 2
+    assert list_steps(memory) == [2, 3]
+
+
+def test_large_checksums_cost_no_more_than_the_checkpoints(memory):
+    with training() as save:
+        (blocks := to_run_path(URL) / "blocks").mkdir()
+        for step in range(1, 6):
+            files.write_atomic(blocks, "0.npz", bytes([step]) * 2**20)
+            files.write_atomic(blocks.parent, "inputs.json", b"{}")
+            save(step)
+            wait_for_upload()
+    names = [name for name, _ in memory.writes]
+    assert names.count("run/blocks/0.npz") == names.count("run/inputs.json") == 1
+    assert memory.read_all()["run/blocks/0.npz"][0] == 5

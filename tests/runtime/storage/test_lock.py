@@ -78,6 +78,14 @@ def test_an_old_lock_of_another_host_is_taken_over(tmp_path):
         assert "elsewhere" not in (tmp_path / "run.lock").read_text()
 
 
+def test_a_clock_that_is_off_takes_no_fresh_lock(tmp_path, monkeypatch):
+    (tmp_path / "run.lock").write_text('{"host": "elsewhere", "pid": 1}')
+    true_time = time.time
+    monkeypatch.setattr(time, "time", lambda: true_time() + 600)
+    with pytest.raises(SetupError, match="in use"), hold_lock(tmp_path):
+        pass
+
+
 def test_exactly_one_of_many_starters_proceeds(tmp_path):
     starts = [
         subprocess.Popen(

@@ -1,0 +1,162 @@
+"""Keeps a log in a bucket as a chain of pieces, since an object cannot be appended to.
+
+    metrics.jsonl                          the first piece
+    metrics.jsonl.000000052311-9c0e41d7    the piece that starts at byte 52,311
+
+A piece's name has the length and the CRC-32 of all that precedes it. A reader starts at
+the first piece, and goes on for as long as a piece has the name of what it has read. A
+log that is a single object is thus a chain of one.
+
+Writing one piece again cuts off the old pieces after it, because their names no longer
+fit. So a single request merges small pieces, or rewinds the log of a resumed run, and a
+kill at any moment leaves either the old log or the new one.
+"""
+
+import os
+import re
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from diamond.runtime.buckets.bucket import PIECE_BYTES
+from diamond.runtime.storage import files
+
+LOG = re.compile(r"(student-\d+/)?[^/]+\.jsonl")
+_ENDING = re.compile(r"(?<=\.jsonl)\.\d{12,}-[0-9a-f]{8}$")
+# A piece is merged with those after it once they are this many times as long. A byte is
+# then sent again only when its piece grows ninefold, which ends at `PIECE_BYTES`.
+MERGE_RATIO = 8
+
+
+class Piece(NamedTuple):
+    """A range of a log's bytes, with the log's CRC-32 up to either end of it."""
+
+    start: int
+    end: int
+    crc_before: int
+    crc_after: int
+
+
+def to_log_name(name: str) -> str:
+    """Returns the name of the log that a piece belongs to. Other names stay the same.
+
+    Example:
+        >>> to_log_name("metrics.jsonl.000000052311-9c0e41d7")
+        'metrics.jsonl'
+    """
+    return _ENDING.sub("", name)
+
+
+def _name_piece(log: str, start: int, crc: int) -> str:
+    return f"{log}.{start:012}-{crc:08x}" if start else log
+
+
+def join_pieces(folder: Path) -> None:
+    """Replaces the downloaded pieces of a run's logs with whole logs."""
+    paths = [*folder.glob("*.jsonl.*"), *folder.glob("student-*/*.jsonl.*")]
+    names = {x.relative_to(folder).as_posix() for x in paths if _ENDING.search(x.name)}
+    for log in set(map(to_log_name, names)):
+        if not (folder / log).exists():
+            continue
+        with files.open_atomic(folder / log) as whole:
+            name, crc, unread = log, 0, {log, *names}
+            while name in unread:
+                unread.remove(name)
+                with os.fdopen(files.open_regular(folder, name), "rb") as piece:
+                    while data := piece.read(2**20):
+                        whole.write(data)
+                        crc = zlib.crc32(data, crc)
+                name = _name_piece(log, whole.tell(), crc)
+        for name in names:
+            if to_log_name(name) == log:
+                (folder / name).unlink()
+
+
+class LogSender:
+    """Sends what has changed in one log, holding at most one piece in memory.
+
+    Args:
+        folder: A copy of the run, whose log is now equal to the bucket's.
+        log: The name of the log.
+        sizes: The size of each of its pieces in the bucket, by name.
+    """
+
+    def __init__(self, folder: Path, log: str, sizes: Mapping[str, int]) -> None:
+        self._log, self._inode = log, 0
+        self._pieces: list[Piece] = []
+        # These objects may be in the bucket, but are no part of the chain.
+        self._leftovers = set(sizes)
+        start = crc = 0
+        while (name := _name_piece(log, start, crc)) in self._leftovers:
+            self._leftovers.remove(name)
+            with (folder / log).open("rb") as file:
+                self._pieces.append(_read_piece(file, start, start + sizes[name], crc))
+            _, start, _, crc = self._pieces[-1]
+
+    def send(
+        self,
+        folder: Path,
+        write: Callable[[str, bytes], None],
+        delete: Callable[[list[str]], None],
+        merges_all: bool = False,
+    ) -> None:
+        """Makes the bucket's log equal to the one in `folder`.
+
+        With `merges_all`, a log that fits one piece becomes a single object again.
+        """
+        with (folder / self._log).open("rb") as file:
+            status = os.fstat(file.fileno())
+            kept = self._list_intact(file, status.st_ino)
+            for i, (start, end, _, _) in enumerate(kept):
+                size, rest = end - start, status.st_size - end
+                is_due = rest >= min(MERGE_RATIO * size, PIECE_BYTES - size)
+                is_last = merges_all and status.st_size <= PIECE_BYTES and rest > 0
+                if size < PIECE_BYTES and (is_due or is_last):
+                    kept = kept[:i]
+                    break
+            new = list(_cut_pieces(file, kept, status.st_size))
+            # A write that fails may still have happened, so these count as unknown.
+            self._leftovers.update(map(self._name, self._pieces[len(kept) :] + new))
+            self._pieces, self._inode = kept, status.st_ino
+            # The first of them makes the others part of the chain, so it goes last.
+            for piece in reversed(new):
+                file.seek(piece.start)
+                write(self._name(piece), file.read(piece.end - piece.start))
+        self._pieces = kept + new
+        self._leftovers.difference_update(map(self._name, new))
+        delete(sorted(self._leftovers))
+        self._leftovers.clear()
+
+    def _name(self, piece: Piece) -> str:
+        return _name_piece(self._log, piece.start, piece.crc_before)
+
+    def _list_intact(self, file: BinaryIO, inode: int) -> list[Piece]:
+        """Returns the pieces before the first one that the file no longer has."""
+
+        def is_intact(piece: Piece) -> bool:
+            return _read_piece(file, piece.start, piece.end, piece.crc_before) == piece
+
+        # A run that rewinds its log replaces the file. Otherwise the last piece tells
+        # enough, which spares reading a long log for every checkpoint.
+        if inode == self._inode and all(map(is_intact, self._pieces[-1:])):
+            return self._pieces
+        changed = (i for i, piece in enumerate(self._pieces) if not is_intact(piece))
+        return self._pieces[: next(changed, None)]
+
+
+def _cut_pieces(file: BinaryIO, kept: list[Piece], size: int) -> Iterator[Piece]:
+    """Yields the pieces that follow `kept` in a log of `size` bytes."""
+    _, end, _, crc = kept[-1] if kept else (0, 0, 0, 0)
+    for start in range(end, max(size, 1), PIECE_BYTES):  # An empty log has one too.
+        piece = _read_piece(file, start, min(start + PIECE_BYTES, size), crc)
+        crc = piece.crc_after
+        yield piece
+
+
+def _read_piece(file: BinaryIO, start: int, end: int, crc_before: int) -> Piece:
+    """Describes a range of a file, or as much of it as the file has."""
+    position, crc = file.seek(start), crc_before
+    while data := file.read(min(2**20, end - position)):
+        position, crc = position + len(data), zlib.crc32(data, crc)
+    return Piece(start, position, crc_before, crc)

@@ -1,0 +1,251 @@
+"""Deletes local copies that are no longer used, but never a checkpoint's only copy.
+
+A run that is killed, or gives up on its store, may have checkpoints that the bucket
+lacks. A record in each copy says which ones the bucket has, so that any command can
+tell without a request. A copy that has others moves to
+
+    ~/.cache/diamondc/unsent/OWNER/s3/BUCKET/PREFIX
+
+where the next run on that URL finds it. That run uploads it and resumes from it. If the
+bucket has moved on, or another process's share is missing, it only names the folder.
+"""
+
+import atexit
+import contextlib
+import functools
+import hashlib
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from diamond.runtime.buckets.bucket import Bucket
+from diamond.runtime.buckets.uploader import (
+    Uploader,
+    list_checkpoints,
+    list_files,
+    order_checkpoints,
+)
+from diamond.runtime.processes import Peers
+from diamond.runtime.processes.peers import fail_together, gather_results
+from diamond.runtime.storage import files
+from diamond.runtime.storage.bucket_paths import find_copies
+from diamond.runtime.storage.lock import read_clock
+from diamond.runtime.storage.run_layout import RUN_INFO_FILE
+from diamond.runtime.system.background import run_in_background
+
+# A copy has these two beside the run's files. A name with a leading dot is never sent.
+RECORD_FILE, PINS_FOLDER = ".sent", ".pins"
+# Hosts that share a home cannot see each other's processes. So a process touches its
+# folder of copies, and another host takes an untouched one for abandoned.
+TOUCH_SECONDS, ABANDONED_SECONDS = 60.0, 3600.0
+
+
+class Record(NamedTuple):
+    """Says who writes to a copy, and what the bucket has of it.
+
+    Attributes:
+        store: A digest of the endpoint, since two stores may have the same URL.
+        writer: The holder of the lease, which is the same for all ranks of one start.
+        rank: The process whose copy it is.
+        num_processes: The number of copies that together have all shards.
+        sent: The digests of the manifests in the bucket, by checkpoint.
+    """
+
+    store: str = ""
+    writer: str = ""
+    rank: int = 0
+    num_processes: int = 0
+    sent: dict[str, str] = {}  # noqa: RUF012
+
+
+def write_record(folder: Path, record: Record | None) -> None:
+    """Stores a copy's record. None marks a copy that only mirrors the bucket."""
+    files.write_atomic(folder, RECORD_FILE, json.dumps(record).encode())
+
+
+def _read_record(folder: Path) -> Record | None:
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        fields = json.loads((folder / RECORD_FILE).read_bytes())
+        return None if fields is None else Record(*fields)
+    return Record()  # Without a record, no checkpoint is known to be in the bucket.
+
+
+def name_store(bucket: Bucket) -> str:
+    """Returns `Record.store` for a bucket."""
+    return hashlib.sha256(bucket.endpoint.encode()).hexdigest()
+
+
+def _find_unsent() -> Path:
+    return find_copies().with_name("unsent")
+
+
+def set_aside(folder: Path) -> Path | None:
+    """Moves a copy that is ahead of its bucket to safety, and returns its new place."""
+    record = _read_record(folder)
+    if record is None or list_checkpoints(folder).items() <= record.sent.items():
+        return None
+    _, *location = folder.relative_to(find_copies()).parts
+    place = _find_unsent().joinpath(files.make_writer_id(), *location)
+    place.parent.mkdir(parents=True)
+    folder.rename(place)
+    shutil.rmtree(place / PINS_FOLDER, ignore_errors=True)
+    return place
+
+
+def _delete_copies(directory: Path) -> None:
+    """Deletes a process's copies, unless one that is ahead cannot be set aside."""
+    with contextlib.suppress(OSError):
+        for path in sorted(directory.rglob(RUN_INFO_FILE), key=lambda x: len(x.parts)):
+            # A student's folder has no record, and moves with its teacher's.
+            is_student = path.parent.name.startswith("student-")
+            if not is_student or (path.parent / RECORD_FILE).exists():
+                set_aside(path.parent)
+        shutil.rmtree(directory)
+
+
+@functools.cache
+def name_owner(pid: int) -> str:
+    """Names this process's folder of copies, and clears those of ended processes."""
+    owner = files.make_writer_id()
+    host = owner.partition("-")[0]
+    for other in find_copies().glob("*-*-*"):
+        with contextlib.suppress(OSError):
+            age = read_clock(find_copies()) - other.stat().st_mtime
+            is_abandoned = age > ABANDONED_SECONDS and not other.name.startswith(host)
+            if is_abandoned or files.has_exited(other.name):
+                _delete_copies(other)
+    directory = find_copies() / owner
+
+    def keep_touching() -> None:
+        while True:
+            time.sleep(TOUCH_SECONDS)
+            with contextlib.suppress(OSError):
+                os.utime(directory)
+
+    @atexit.register
+    def delete_own_copies() -> None:
+        if os.getpid() == pid:  # A forked child inherits this function.
+            _delete_copies(directory)
+
+    run_in_background(keep_touching)
+    return owner
+
+
+class _Copy(NamedTuple):
+    """A copy that was set aside, and the rank of this run that looks after it."""
+
+    path: Path
+    record: Record
+    saved: dict[str, str]
+    keeper: int
+
+
+def send_unsent(
+    folder: Path,
+    uploader: Uploader,
+    peers: Peers,
+    note: Callable[[str], None],
+    is_new: bool,
+) -> bool:
+    """Uploads what an earlier start has left on the hosts. All ranks call it.
+
+    Args:
+        folder: This process's copy, which is equal to the bucket.
+        uploader: Writes to the bucket, whose lease this run has.
+        peers: The processes of this run. Their number may differ from the earlier one.
+        note: Is told of each copy that is used or left.
+        is_new: Whether the prefix was empty, as after the user has deleted the run.
+
+    Returns:
+        Whether the bucket has changed.
+    """
+    copies, url = _gather_copies(folder, uploader.bucket, peers), uploader.bucket.url
+    in_bucket, has_sent = peers.all_gather(list_checkpoints(folder))[0], False
+    # Of several starts from the same checkpoint, the one that came furthest is used.
+    copies.sort(key=lambda x: max(x.saved, default=""), reverse=True)
+    for writer in dict.fromkeys(copy.record.writer for copy in copies):
+        group = [copy for copy in copies if copy.record.writer == writer]
+        known = {x for y in group for x in (*y.saved.items(), *y.record.sent.items())}
+        was_emptied = is_new or (group[0].record.sent and not in_bucket)
+        has_moved_on = has_sent or was_emptied or not in_bucket.items() <= known
+        is_whole = len(group) == group[0].record.num_processes
+        is_used = is_whole and not has_moved_on
+        if is_used:
+            has_sent = _send_copies(group, in_bucket, uploader, peers)
+            if has_sent and peers.rank == 0:
+                note(f"sent the checkpoints that an earlier start had saved to {url}")
+        for copy in (x for x in group if x.keeper == peers.rank):
+            if is_used or copy.saved.items() <= in_bucket.items():
+                shutil.rmtree(copy.path, ignore_errors=True)
+                with contextlib.suppress(OSError):
+                    os.removedirs(copy.path.parent)
+                continue
+            reason = "the bucket has changed since"
+            if not has_moved_on:
+                reason = "the other processes' shares of it are not on these hosts"
+            note(
+                f"warning: {copy.path} has {max(copy.saved)}, which never reached "
+                f"{url}. It is not used because {reason}; delete it unless you need it"
+            )
+    return has_sent
+
+
+def _gather_copies(folder: Path, bucket: Bucket, peers: Peers) -> list[_Copy]:
+    """Returns each unsent copy of this run that any rank can see."""
+    _, *location = folder.relative_to(find_copies()).parts
+    store = name_store(bucket)
+    with fail_together(peers):
+        # This run has the lease, so the earlier writers are over on whichever host.
+        for path in (x.joinpath(*location) for x in find_copies().glob("*-*-*")):
+            record = _read_record(path)
+            with contextlib.suppress(FileNotFoundError):  # Another rank was faster.
+                if record and record.store == store and not set_aside(path):
+                    shutil.rmtree(path, ignore_errors=True)
+
+    def describe() -> list[Any]:
+        paths = (x.joinpath(*location) for x in sorted(_find_unsent().glob("*")))
+        return [
+            (str(path), record, saved)
+            for path in paths
+            if (record := _read_record(path)) and record.store in (store, "")
+            if (saved := list_checkpoints(path))
+        ]
+
+    copies: dict[str, _Copy] = {}
+    for rank, rows in enumerate(gather_results(peers, describe)):
+        for path, fields, saved in rows:
+            owner = Path(path).parts[-len(location) - 1]  # Mount points may differ.
+            copies.setdefault(owner, _Copy(Path(path), Record(*fields), saved, rank))
+    return list(copies.values())
+
+
+def _send_copies(
+    group: list[_Copy], in_bucket: dict[str, str], uploader: Uploader, peers: Peers
+) -> bool:
+    """Sends the new checkpoints that all copies of a start have, if there are any."""
+    saved = group[0].saved
+    whole = {x for x in saved if all(y.saved.get(x) == saved[x] for y in group)}
+    # Of a checkpoint that came from the bucket, a copy may have only the manifest.
+    sent = {*in_bucket.items(), *group[0].record.sent.items()}
+    new = order_checkpoints(x for x in whole if (x, saved[x]) not in sent)
+    if not new:
+        return False
+    own = [copy for copy in group if copy.keeper == peers.rank]
+    with fail_together(peers):
+        for copy in own:
+            uploader.send_files(copy.path, [*list_files(copy.path, copy.record.rank)])
+    for name in new:
+        with fail_together(peers):
+            for copy in own:
+                uploader.send_shards(copy.path, name)
+        with fail_together(peers):
+            if group[0] in own:
+                uploader.commit(group[0].path, name)
+    with fail_together(peers):
+        if peers.rank == 0:  # The earlier start may have rolled back past some steps.
+            uploader.delete_checkpoints(whole, {x for y in group for x in y.saved})
+    return True

@@ -1,0 +1,189 @@
+"""Sends the files, logs and checkpoints of a local copy, and deletes old checkpoints.
+
+Its callers choose the order. `publisher.py` does so for a run that trains, and
+`unsent.py` for the copy of one that was killed.
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+
+from diamond.runtime.buckets.bucket import NUM_THREADS, Bucket, Entry, Version
+from diamond.runtime.buckets.errors import ObjectNameError
+from diamond.runtime.buckets.lease import Lease
+from diamond.runtime.buckets.logs import LOG, LogSender, to_log_name
+from diamond.runtime.failures import RunError
+from diamond.runtime.storage import files
+from diamond.runtime.storage.run_layout import MANIFEST_FILE, RUN_INFO_FILE
+from diamond.runtime.system.background import map_in_background
+
+CHECKPOINT = r"(?:student-\d+/)?checkpoints/(?:step-\d+|frozen-\w+)"
+_LOCAL_ONLY = re.compile(rf"{CHECKPOINT}/.*|.*(lock|{files.PARTIAL_SUFFIX})|\..*")
+_OF_ANY_RANK = re.compile(r"(student-\d+/)?(blocks|profile)/.*")
+Stamp = tuple[int, int, int]  # A file's size, time of modification and inode.
+
+
+class Uploader:
+    """Writes to a bucket under a lease. Methods raise `StoreError` and `OSError`.
+
+    Args:
+        folder: This process's copy, which must now be equal to the bucket.
+        index: The objects from which that copy was made.
+        bucket: Where the run belongs.
+        lease: The right to write there.
+        note: Is told of an old checkpoint that cannot be deleted.
+
+    Attributes:
+        is_cancelled: Once set, nothing more is written.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        index: Mapping[str, Entry],
+        bucket: Bucket,
+        lease: Lease,
+        note: Callable[[str], None],
+    ) -> None:
+        self.bucket, self.lease, self.is_cancelled = bucket, lease, False
+        self._note = note
+        self._versions: dict[str, Version] = {}
+        self._digests: dict[str, bytes] = {}
+        self._undeletable: set[str] = set()
+        self._logs: dict[str, LogSender] = {}
+        for log in filter(LOG.fullmatch, index):
+            sizes = {k: v.size for k, v in index.items() if to_log_name(k) == log}
+            self._logs[log] = LogSender(folder, log, sizes)
+
+    def send_files(self, folder: Path, names: list[str]) -> None:
+        """Sends files that belong to no checkpoint. Of a log, it sends what is new."""
+
+        def send(name: str) -> None:
+            if LOG.fullmatch(name):
+                log = self._logs.setdefault(name, LogSender(folder, name, {}))
+                log.send(folder, self._replace, self._delete)
+                return
+            # A run rewrites some files at each save, whether they have changed or not.
+            data = (folder / name).read_bytes()
+            if self._digests.pop(name, None) != (
+                digest := hashlib.sha256(data).digest()
+            ):
+                self._replace(name, data)
+            self._digests[name] = digest
+
+        self.lease.confirm()
+        if RUN_INFO_FILE in names:  # Without it, a reader takes the prefix for no run.
+            send(RUN_INFO_FILE)
+        map_in_background(send, [x for x in names if x != RUN_INFO_FILE], NUM_THREADS)
+
+    def merge_logs(self, folder: Path) -> None:
+        """Makes each log a single object if it fits one, for other tools to read."""
+        for name, log in self._logs.items():
+            if (folder / name).exists():
+                log.send(folder, self._replace, self._delete, merges_all=True)
+
+    def send_shards(self, folder: Path, checkpoint: str) -> None:
+        """Sends those of a checkpoint's shards that are in `folder`."""
+        names = list_below(folder, folder / checkpoint / "state")
+        map_in_background(
+            lambda x: self._write(x, (folder / x).read_bytes()), names, NUM_THREADS
+        )
+
+    def commit(self, folder: Path, checkpoint: str) -> None:
+        """Writes a manifest, once no shard of an interrupted attempt is beside it."""
+        manifest = f"{checkpoint}/{MANIFEST_FILE}"
+        data = (folder / manifest).read_bytes()
+        shards = {f"{checkpoint}/{x['path']}" for x in json.loads(data)["files"]}
+        present = self.bucket.list_all(f"{checkpoint}/state")
+        self._delete(sorted(present.keys() - shards))
+        self.lease.confirm()
+        self._write(manifest, data)
+
+    def delete_checkpoints(self, known: Iterable[str], kept: set[str]) -> None:
+        """Deletes all but `kept` from the folders that have the checkpoints `known`.
+
+        Only the manifest and the shards go. Other files there are the user's.
+        """
+        manifests: list[str] = []
+        shards: list[str] = []
+        for parent in sorted({Path(name).parent for name in known}):
+            newest = max((x for x in kept if Path(x).parent == parent), default="")
+            for name in self.bucket.list_folder(str(parent))[1] - kept:
+                if not re.fullmatch(CHECKPOINT, name):
+                    continue
+                if self.bucket.find(f"{name}/{MANIFEST_FILE}"):
+                    manifests.append(f"{name}/{MANIFEST_FILE}")
+                # A successor may write a later step, so such shards stay for now.
+                if name < newest and name not in self._undeletable:
+                    try:
+                        shards += self.bucket.list_all(f"{name}/state")
+                    except ObjectNameError as error:
+                        self._undeletable.add(name)
+                        self._note(f"warning: {error}")
+        # The manifests go first, so that no reader finds a checkpoint without shards.
+        self._delete(manifests)
+        self._delete(shards)
+
+    def _write(self, name: str, data: bytes) -> Version:
+        self._check_not_cancelled()
+        return self.lease.write(name, data, self._versions.get(name))
+
+    def _replace(self, name: str, data: bytes) -> None:
+        """Writes an object, and remembers its version for the next write."""
+        self._versions[name] = self._write(name, data)
+
+    def _delete(self, names: list[str]) -> None:
+        self._check_not_cancelled()
+        self.lease.delete(names)
+        for name in names:
+            self._versions.pop(name, None)
+
+    def _check_not_cancelled(self) -> None:
+        if self.is_cancelled:
+            raise RunError(f"writing {self.bucket.url} was cancelled")
+
+
+def list_checkpoints(folder: Path) -> dict[str, str]:
+    """Returns the digest of each complete checkpoint's manifest, by its folder."""
+    digests = {}
+    for run in (folder, *folder.glob("student-*")):
+        for path in run.glob(f"checkpoints/*/{MANIFEST_FILE}"):
+            name = path.parent.relative_to(folder).as_posix()
+            with contextlib.suppress(FileNotFoundError):
+                if re.fullmatch(CHECKPOINT, name):
+                    digests[name] = hashlib.sha256(path.read_bytes()).hexdigest()
+    return digests
+
+
+def order_checkpoints(names: Iterable[str]) -> list[str]:
+    """Puts frozen weights before the steps that need them, and the newest step first.
+
+    A scheduler's grace period may leave time for only one step.
+    """
+    newest_first = sorted(names, reverse=True)
+    return sorted(newest_first, key=lambda x: (Path(x).parent, "frozen-" not in x))
+
+
+def list_files(folder: Path, rank: int) -> dict[str, Stamp]:
+    """Returns the files that a rank sends besides its checkpoints."""
+    stamps = {}
+    for name in list_below(folder, folder):
+        is_own = rank == 0 or _OF_ANY_RANK.fullmatch(name)
+        if is_own and not _LOCAL_ONLY.fullmatch(name):
+            with contextlib.suppress(FileNotFoundError):
+                status = (folder / name).stat()
+                stamps[name] = status.st_size, status.st_mtime_ns, status.st_ino
+    return stamps
+
+
+def list_below(root: Path, directory: Path) -> list[str]:
+    """Returns the files below a directory that may be changing, relative to `root`."""
+    return [
+        Path(parent, name).relative_to(root).as_posix()
+        for parent, _, names in os.walk(directory)
+        for name in names
+    ]
