@@ -282,10 +282,11 @@ def open_batches(
     if advice := _advise_on_crashes(scheme, wanted, saved_step, is_served):
         note(advice)
     # The run's own file comes last, so that a policy's refusal leaves it unused.
+    # The scheme's policy may name that file by another path, and must not count twice.
     ledgers: dict[Path, Policy | None] = {
-        locate_budget(x): p for x, p in policies.items()
+        locate_budget(x).resolve(): p for x, p in policies.items()
     }
-    ledgers[path] = ledgers.pop(path, None)
+    ledgers[path.resolve()] = ledgers.pop(path.resolve(), None)
     budget = Budget(name, wanted, ledgers)
     return PrivateBatches(
         data, sampling, wanted.steps, budget.charge, num_processes, budget.refund

@@ -21,6 +21,7 @@ from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.data import Prefetcher
 from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.failures import DataError, RunInterruptedError, SetupError
+from diamond.runtime.policy.daily_limit import collect_policies
 from diamond.runtime.privacy import sampling
 from diamond.runtime.privacy.accounting import Mechanism, compute_epsilon
 from diamond.runtime.privacy.budget import check_budgets, open_batches
@@ -153,6 +154,16 @@ def test_all_draws_that_a_run_can_make_spend_just_its_epsilon(start, tmp_path):
     sigma = min(batch[NOISE_SCALES].min() for batch in draws) / weights.max()
     mechanism = Mechanism(719, 200, weights.shape[1], ALLOWED)
     assert 2.97 < compute_epsilon(mechanism, float(sigma), 1e-5, near=3) <= 3 + 1e-5
+
+
+def test_the_policy_of_a_scheme_counts_each_draw_once(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    scheme, _ = load_text(write_private("policy { epsilon = 7; delta = 1e-4 }"))
+    data = open_scheme_data(scheme, tmp_path)
+    # The user names the run's directory by a relative path, which the run resolves.
+    policies = collect_policies(scheme, Path(), {})
+    plan, run = sampling.plan_sampling(scheme, data, 1), RunDirectory(tmp_path)
+    assert draw_all(open_batches(scheme, data, plan, run, policies, print)) == ALLOWED
 
 
 def test_an_old_copy_of_the_directory_gains_no_steps(start, tmp_path):
