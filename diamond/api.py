@@ -101,6 +101,24 @@ def compile(
 ) -> Program:
     """Compiles a scheme into a training program for a device mesh.
 
+    In training, each value that a loss logs is averaged over the devices' parts of the
+    batch, which is only approximate for a value that is not a mean, such as an RMSE or
+    a maximum. On held-out data, such a value is computed exactly, from all examples at
+    once. That needs a loss that calls the model once and does not compare examples, at
+    most 1 GiB of outputs, and no site that keeps its data private. Otherwise the value
+    is an average over batches, and a warning names it.
+
+    For `optax.masked` or `optax.partition`, pass a function that computes the mask from
+    the parameters. A ready-made mask may not match them, since the optimizer sees the
+    indices of an `nnx.List` as strings. Parameters that `optax.set_to_zero` freezes are
+    not exchanged, unless `clip` or the optimizer needs their gradients.
+
+    Diamond tests on a few examples whether your loss is a mean over examples, and warns
+    if it is not and the batch is split. If your loss weights some classes or ignores
+    some targets, the test notices that only in examples that have them, so pass a real
+    `batch`. It is skipped for a loss with random numbers or a `while_loop`, and for
+    models beyond 100 million parameters.
+
     Args:
         scheme: The training configuration.
         model: An nnx module or a function `rngs -> module`. Defaults to the scheme's
@@ -340,6 +358,10 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     """Loads the training state from a checkpoint in a run directory.
 
     The directory is only read, so this is safe while a run is writing to it.
+
+    `distill` trains a single model, the student, to imitate an ensemble. To restore the
+    student, compile `diamond.student_of(scheme)`, and name its run directory inside the
+    ensemble's, such as `student-00000020`.
 
     Args:
         program: A program compiled from the run's scheme. It may use other devices, but

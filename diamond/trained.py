@@ -29,6 +29,14 @@ def export(
     Uses the best checkpoint if the scheme sets `train.keep`, and the latest otherwise.
     Pass the result as `train.pretrained` to initialize another run.
 
+    In a directory for `transformers`, the data's `separator` is added to the tokens
+    that end a generation, and `max_position_embeddings` grows to `context`. If your
+    tokenizer gives tokens other IDs than the base's, none of the base's files are
+    carried over, not even its chat template, and `run` warns.
+
+    If a file to be replaced is a symbolic link, as in the cache of Hugging Face, the
+    export replaces the link and leaves the file that it points to alone.
+
     Args:
         out: The run directory.
         to: A `.safetensors` file. For a `transformer` or an imported model, this may
@@ -150,6 +158,9 @@ def sample(
     top_p: float = 1.0,
 ) -> str:
     """Generates text with a run's language model.
+
+    Without `pretrained` weights, the model attends to at most `context` tokens, as in
+    training.
 
     Args:
         out: The run directory of a `transformer` or an imported language model.

@@ -109,6 +109,12 @@ def optimizer(function: Function) -> Function:
 
     Its parameter `lr` or `learning_rate` receives a number or a schedule.
 
+    If the scheme gives the function path patterns as `mask`, it gets them as a function
+    that computes the mask. Real numbers that `vary` chooses arrive as traced JAX
+    scalars, so that one compiled program serves all values. That fails if your function
+    branches on such a number, or stores it as `optax.inject_hyperparams` does. A sweep
+    then compiles each trial separately, and a population refuses the optimizer.
+
     Example:
         >>> import diamond, optax
         >>> @diamond.optimizer

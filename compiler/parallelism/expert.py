@@ -33,6 +33,10 @@ axis; expert gradients are already summed by the transposed all-to-all. With a t
 axis, each expert is sharded like a dense feed-forward layer, and every device along
 that axis sends all tokens.
 
+`predict` drops no token, so that an output does not depend on the rest of the batch.
+This costs as much as running every expert on every token. Held-out metrics and
+`program.model` keep the capacity.
+
 Cost: a block sends 4 all-to-alls of `E C width` values for each microbatch, two forward
 and two back, about `capacity k T width` each; `remat = full` repeats the forward ones.
 In a pipeline, recomputation repeats them for every chunk but the last. Non-expert

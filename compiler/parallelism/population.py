@@ -17,6 +17,20 @@ average, and the state of the exchanges over inner axes. A member whose loss, `m
 or optimizer state is not finite is always replaced, and is never copied. The model of a
 run is that of its best member.
 
+The `schedule` of a run's result only records the best member's values, and cannot be
+used as a setting. To train that member again, repeat the command with the same seed.
+
+Each checkpoint names its best member, so saving waits for an evaluation, also after a
+signal. Held-out metrics, `keep`, `stop`, `export` and `predict` use that member, and
+`load_model(member)` gives any.
+
+In `metrics.jsonl`, `loss` is the lowest among the members. A record with `population`
+has a round's `scores`, the member that each one continues from (`sources`), and their
+hyperparameters (`numbers`). `explain` counts the copies between members, but not the
+metrics that a round gathers.
+
+`non_finite` applies only once all members have diverged.
+
 Cost: K times the memory and the work of one model. A round takes one evaluation and R
 all-reduces of a member's state, in which all members but one add zeros. That sends more
 than a message from one member to another would, but one executable serves every pair.

@@ -12,6 +12,30 @@ consecutive parts of every embedding table, and has a copy of all other paramete
 
 Any other exchange sees a table as a sharded parameter, and sends all of it.
 
+If a device looks up 1,000 rows in a step, `capacity = 40 %` allows 400 distinct rows
+from each owner. If row numbers are spread evenly over the devices, as hashed ones are,
+little more than 1/N suffices. A run may resume with another `capacity` or `store`, and
+on any number of devices that divides the tables' lengths.
+
+An optax object must be elementwise, and leave rows without a gradient alone. Under
+`muon`, the tables are trained with lazy Adam, provided that `adam_weight_decay` is not
+set.
+
+Over another axis, `local`, `elastic` and `gossip` send the whole table in each round.
+Other exchanges, such as stale gradients or a parameter server, send and update all rows
+in every step, so Adam is not lazy there. The moving average of `train.average` also
+touches all rows in every step.
+
+A row number beyond the table is an error, except in tables that `exclude` lists. If you
+pass a `forward` function, this check misses its look-ups inside `vmap`, `scan` or
+`jit`, and those after a call of `Embed.attend`.
+
+A process sorts its row numbers on one thread. That may limit fast accelerators, and
+`explain` does not count it. Nor does `explain` count the memory of starts and saves.
+Saving a checkpoint takes memory for one more copy of a table. A random initializer
+takes three copies, even when the run resumes, whereas
+`embedding_init=nnx.initializers.zeros` takes none.
+
 Cost: with a capacity of C rows of width D, a device sends 2 (N - 1) C D values for each
 table, and all-reduces the other gradients. Step 5 over M members sends (M - 1) N C
 (D + 2) values. Neither depends on the length of a table.

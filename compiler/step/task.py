@@ -47,6 +47,11 @@ def gather_batch(outputs: T) -> T:
     A loss normally sees only one device's shard of the batch. The gather is
     differentiable. Outside a training step, such as in evaluation, it is the identity.
 
+    Pass `gather_batch` only the model's outputs and the batch's arrays. The result
+    matches a single device, and with `accumulate` it costs a further forward pass.
+    Replicas that take local steps compare only their own examples. `pipeline` and
+    `tensor` do not support such a loss on your own model.
+
     Args:
         outputs: A pytree of arrays of shape `[local_batch, ...]`.
 

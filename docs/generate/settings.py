@@ -1,5 +1,6 @@
 """`docs/reference/settings.md`, made from the vocabulary."""
 
+import inspect
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -211,7 +212,19 @@ def _family(name: str, rows: Sequence[TermEntry]) -> str:
     parts = [table(("term", "meaning"), links)] if links else []
     if rows:
         parts.append(table(TERMS, (cells for row in rows for cells in _term(row))))
+    for row in rows:
+        if (details := _list_details(row)) and name == _find_first_family(row):
+            parts += [f"### `{row.name}`", *details]
     return "\n\n".join([f"## {heading}", place, *parts])
+
+
+def _find_first_family(row: TermEntry) -> str:
+    """Returns the first family of a term, which may be in several."""
+    return next(
+        name
+        for name, rows in FAMILIES.items()
+        if any(other.term is row.term for other in rows)
+    )
 
 
 def has_page(family: str, row: TermEntry) -> bool:
@@ -221,13 +234,27 @@ def has_page(family: str, row: TermEntry) -> bool:
     )
 
 
-def _describe(row: TermEntry) -> str:
+def _list_paragraphs(row: TermEntry) -> list[str]:
     # The example is Python, and this page is about the language.
-    return " ".join(str(row.term.__doc__).partition("Example:")[0].split())
+    text = inspect.cleandoc(str(row.term.__doc__)).partition("Example:")[0]
+    return [" ".join(paragraph.split()) for paragraph in text.strip().split("\n\n")]
+
+
+def _describe(row: TermEntry) -> str:
+    return " ".join(_list_paragraphs(row))
+
+
+def _list_details(row: TermEntry) -> list[str]:
+    """Returns what follows a term's summary, if that is too long for a table's cell."""
+    _, *details = _list_paragraphs(row)
+    return details if len(details) > 1 else []
 
 
 def _term(row: TermEntry) -> Iterator[Cells]:
-    yield f"`{row.name}`", "", "", "", _describe(row)
+    meaning = _describe(row)
+    if _list_details(row):
+        meaning = f"{_list_paragraphs(row)[0]} See [the details](#{row.name})."
+    yield f"`{row.name}`", "", "", "", meaning
     for cells in arguments_of(row.term):
         yield "", *cells
 

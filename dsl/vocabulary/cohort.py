@@ -22,7 +22,13 @@ def _exclude_arg() -> Any:
 
 @record
 class Within(Term):
-    """Keeps the rows whose number or date, such as "2024-03-31", is in a range."""
+    """Keeps the rows whose number or date, such as "2024-03-31", is in a range.
+
+    `within` takes numbers or dates, and includes both ends. A last date includes its
+    whole day, and times with a zone are read in UTC. A missing value is an error,
+    except under `missing = drop` or `missing = mean`, which leave the row out as
+    incomplete.
+    """
 
     column: str = _column_arg()
     minimum: float | str | None = arg("lowest value in the range", default=None)
@@ -32,7 +38,10 @@ class Within(Term):
 
 @record
 class Among(Term):
-    """Keeps the rows that have one of some values."""
+    """Keeps the rows that have one of some values.
+
+    A row with a missing value does not meet the condition.
+    """
 
     column: str = _column_arg()
     values: tuple[str | float | bool, ...] = arg(
@@ -43,7 +52,11 @@ class Among(Term):
 
 @record
 class Order(Term):
-    """Orders the values of a category or of the target. The first is the reference."""
+    """Orders the values of a category or of the target. The first is the reference.
+
+    Without `levels`, `kmeans`, `components`, `factors` and your own sums sort values as
+    text.
+    """
 
     column: str = _column_arg()
     values: tuple[str | float | bool, ...] = arg(

@@ -131,6 +131,12 @@ class ByLoss(AdaptivePeriod):
 
     The period starts as the longest, and follows the square root of the training loss.
     It also shortens whenever that loss has not fallen.
+
+    After a `--change` of the periods, the rule starts anew. If noisy losses shorten the
+    period early, raise its `window`.
+
+    At each decision, `by_loss` also gathers 8 bytes of losses from every batch shard,
+    which `sent_bytes` omits.
     """
 
     longer: tuple[int, ...] = _longer_arg()

@@ -55,6 +55,15 @@ class Text(Term):
 
     Without `files`, the corpus is the source code of the Python standard library.
 
+    Files are UTF-8, or UTF-16 or UTF-32 with a byte order mark, and may be compressed
+    with gzip, bzip2 or xz. Every process holds the whole text and needs three times its
+    size at the start, so a text larger than a third of the host's memory is refused.
+
+    If the `separator` also occurs inside a file, the run warns and does not restrict
+    attention at all. With `split_files = true`, it instead treats every separator as
+    the end of a document. `predict` and `sample` never restrict attention in this way,
+    so give them one document in each example.
+
     Example:
         >>> corpus = Text(files="books/*.txt", tokenizer="tokenizer.json")
     """
@@ -82,6 +91,22 @@ class Text(Term):
 @record
 class Chats(Term):
     """Conversations in JSON Lines or Parquet files. The loss is on the answers.
+
+    If the template has `{% generation %}` blocks, the tokens inside them are the ones
+    that are learned. In the templates of the library TRL, these blocks include a line
+    break after the end token.
+
+    Diamond tokenizes with `tokenizer.json`, as `PreTrainedTokenizerFast` does. The
+    `AutoTokenizer` of `transformers` 5 can differ: for SmolLM2, it splits several
+    blanks before a digit in another way. If a message contains the text of a special
+    token, such as `<|im_end|>`, that text becomes the special token, and the run warns.
+
+    GPT-2, imported models and your own models get one conversation in each row, as do
+    files too small to fill a packed batch. A `held_out` fraction takes at most 2,000
+    conversations.
+
+    A template that asks for today's date always gets 26 July 2024, so that a run can
+    resume on another day.
 
     Example:
         >>> data = Chats("chats/*.jsonl", context=1024)
@@ -111,6 +136,8 @@ class Chats(Term):
 class Arrays(Term):
     """Inputs and targets stored as NumPy arrays, with one example per row.
 
+    Held-out data is refused if the loss ignores all of its targets.
+
     Example:
         >>> data = Arrays("train.npz", held_out="test.npz")
     """
@@ -128,6 +155,62 @@ class Arrays(Term):
 @record
 class Table(Term):
     """Tabular data, in Parquet, Arrow, CSV, JSON Lines or libsvm files.
+
+    Files whose names begin with `_` or `.` are skipped, and text files may be
+    compressed as `.gz`, `.bz2` or `.zst`. The case of column names does not matter.
+
+    Without `inputs`, all unused columns that have a name are inputs. Classes that are
+    non-negative integers stay as they are, and others are numbered in sorted order. The
+    values of `weight` are divided by their mean.
+
+    A file that is not Unicode is read as Windows-1252 if its text looks like a Western
+    European language, and otherwise needs `encoding`. A time without a zone is UTC.
+
+    Titles, blank rows and repeated headers are skipped, and a closing row of totals is
+    refused. The run warns of names that look alike, such as `North` and `north`, and of
+    an input column that holds only row numbers.
+
+    An empty cell and R's unquoted `NA` are missing, and among numbers so are `n/a`,
+    `null` and the like. `missing_values` adds codes to every column, and a site's
+    description has codes for single columns.
+
+    A category may have 10,000 values, or any number for `clicks`, and a target may have
+    100,000 classes.
+
+    Of the several sheets of a workbook, the one with the most of the scheme's columns
+    is read, unless you set `sheet`. Hidden sheets and rows are read like any others. A
+    cell counts as missing if it has an error or a formula without a saved result, and
+    so do all but the first of merged cells.
+
+    A sheet may span 100 million cells, counting the empty ones up to its last value. A
+    stray cell on a sheet that is not used does no harm, but it costs time and memory,
+    unless the file is `.xlsx` and you set `sheet`.
+
+    A column of Stata, SPSS or SAS may have value labels, such as "male" for the code 1.
+    As a category or as the classes, it is read by its labels, so a site whose file
+    lacks the labels gets other categories. As an input, it is read by its codes. Write
+    labels in `among` and `order`, and either labels or codes in `event_class` and
+    `missing_values`. `target_type = numbers` reads a target by its codes. SAS labels
+    come from a `.sas7bcat` file of the same name, or `formats.sas7bcat`.
+
+    Codes that such a file declares as missing values are read as missing. A code that
+    only has a label, such as 99 for "not examined", is a number until `missing_values`
+    lists it.
+
+    Dates that are displayed as a month, quarter or year stay numbers. Stata's `float`
+    has about 7 digits, so its 0.1 differs slightly from that of a CSV file.
+
+    A table with more than 128 MiB of values is streamed in blocks. CSV and other text
+    formats are converted once, but Parquet streams faster. The evaluation of a streamed
+    table uses at most 100,000 held-out rows. The evaluation of any table uses only as
+    many held-out rows as fit in 128 MiB once they are tokenized or one-hot encoded.
+
+    The shuffle mixes blocks from across the table within 160 MiB of memory, so even
+    sorted files give balanced batches. The last rows of an epoch are skipped if they do
+    not fill a batch. With up to 8 hosts, each reads only its own blocks.
+
+    `inputs = []` gives a model that learns by sums no numeric inputs. Any other model
+    treats it as if `inputs` were left out.
 
     Example:
         >>> data = Table("visits.csv", target="outcome", group="patient_id")
@@ -233,7 +316,13 @@ Augmentation = Flip | Crop
 class Images(Term):
     """An image classification dataset with one subdirectory per class.
 
-    The images may differ in size and format.
+    The images may differ in size, and have any format that Pillow reads, with 8 or 16
+    bits. They are rotated upright, laid over white if they are transparent, resized,
+    and passed to the model as RGB values from 0 to 1. Only a file's first frame is
+    used.
+
+    Files without an image's extension are skipped, and a corrupt image stops the run.
+    `augment` transforms only the training images, in the same way after a restart.
 
     Example:
         >>> data = Images("pets", size=(64, 64), augment=(Flip(), Crop(pad=4)))

@@ -37,7 +37,18 @@ def better_arg() -> Any:
 
 @record
 class Best(Term):
-    """Keeps the checkpoint with the best held-out metric."""
+    """Keeps the checkpoint with the best held-out metric.
+
+    Lower is better if the metric's name ends in `loss`, `error`, `error_rate`,
+    `perplexity` or `cross_entropy`, or in the word `mse`, `rmse`, `mae`, `mape`, `nll`,
+    `ppl`, `wer` or `cer`. Other metrics, including `neg_mse`, are maximized.
+    `better = lower` or `higher` overrides this.
+
+    If you resume with another loss or other data, earlier scores no longer compare, so
+    `keep` and `stop` forget them. A change of only `batch` or `augment` keeps them.
+
+    Ties go to the lowest held-out loss, and then to the latest step.
+    """
 
     metric: str = metric_arg()
     better: str | None = better_arg()

@@ -23,7 +23,17 @@ KEPT_FOLDER = "imported"  # in a run directory, with all files but the weights
 
 @record
 class Imported(Term):
-    """A pretrained PyTorch model that `diamondc import` has turned into a graph."""
+    """A pretrained PyTorch model that `diamondc import` has turned into a graph.
+
+    The folder lies inside the scheme's directory. It has the operators in `graph.json`,
+    the weights in `model.safetensors`, `preprocessing.json`, and the library's
+    tokenizer and config files. Its digest is the SHA-256 of what `sha256sum` prints for
+    these files, sorted by name. Only the weights may be a symbolic link. A run does not
+    resume once any of these files has changed.
+
+    A graph has no loops and is limited in size, but it can still ask for more memory or
+    time than a host has.
+    """
 
     folder: str = arg("the directory that the import wrote, relative to the scheme")
 

@@ -49,7 +49,11 @@ class Auroc(Term):
 
 @record
 class Perplexity(Term):
-    """Exponential of the cross entropy. Requires `cross_entropy`."""
+    """Exponential of the cross entropy. Requires `cross_entropy`.
+
+    Perplexity is computed without label smoothing and class weights, but with a loss of
+    your own it is the exponential of that loss.
+    """
 
 
 @record

@@ -50,6 +50,10 @@ class Clicks(Term):
 
     Categories are hashed to the rows of one embedding table, so there may be any number
     of them.
+
+    New values may also appear at prediction. Values that collide share a row, so
+    make `rows` several times the number of frequent values. The rows, their pairwise
+    products and the numeric columns go into the MLP.
     """
 
     rows: int = arg(
@@ -202,6 +206,12 @@ class Lora(Term):
 
     Freezes the model, and trains an update `(alpha / rank) * A @ B` to every linear
     layer except the output head. `B` starts at zero.
+
+    A target is any linear layer, attention projection or convolution whose kernel is
+    not shared. Under `expert`, only the attention layers and the routers are adapted by
+    default. Replicas that take local steps average the two factors separately. Adapting
+    a convolution, or your own subclass of a layer, takes more memory, since the
+    gradient of its whole kernel is computed on the way.
 
     Example:
         >>> from diamond.dsl.vocabulary import Train

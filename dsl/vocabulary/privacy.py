@@ -17,6 +17,10 @@ class Private(Term):
     Each step takes a secret random sample whose expected size is the data's `batch`,
     clips the gradient of every example, and adds Gaussian noise to their sum.
 
+    In a very short run, a given row may be unlikely to be sampled at all. If that
+    probability is below ten times `delta`, Diamond lowers `delta` to a tenth of the
+    probability, and adds the noise for that.
+
     Example:
         >>> Private(epsilon=3).delta
         1e-05

@@ -34,7 +34,19 @@ class SiteCode(Term):
 
 @record
 class SiteColumn(Term):
-    """One column of the study. A number becomes (x + shift) * factor / divisor."""
+    """One column of the study. A number becomes (x + shift) * factor / divisor.
+
+    `missing_values` are compared with the values in the file, before any conversion.
+
+    A value that `codes` does not list is an error, unless the column has
+    `others = keep`, which leaves it as it is. Words match in their exact case, and
+    numbers by their value. For a labelled column of Stata, SPSS or SAS, list either the
+    numbers or the labels.
+
+    A file of Stata or SPSS can declare an order of a column's values. With `codes`,
+    that order is ignored, which may change the column's reference level. If several of
+    the site's values become one, the policy's `rows` counts their rows together.
+    """
 
     name: str = arg("the study's name", allows_bare_name=True)
     own: str | None = arg(

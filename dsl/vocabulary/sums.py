@@ -64,14 +64,34 @@ def _by_arg() -> Any:
 
 @record
 class Describe(Term):
-    """Counts, shares, means and standard deviations: a paper's first table."""
+    """Counts, shares, means and standard deviations: a paper's first table.
+
+    With a `weight`, all but the counts are weighted, and the variance of n rows is
+    multiplied by n / (n - 1). `describe` refuses `missing = mean`, which would shrink
+    the deviations. It describes the table's columns, not those that `terms` derives.
+    """
 
     by: str | None = _by_arg()
 
 
 @record
 class KaplanMeier(Term):
-    """Survival curves on a grid of times, with medians and the log-rank test."""
+    """Survival curves on a grid of times, with medians and the log-rank test.
+
+    The 95 % confidence intervals use Greenwood's formula on the logarithmic scale. If
+    all times lie on the grid, curves and medians are those of R's `survfit` on the
+    pooled rows. Otherwise a row that is censored in a gap counts as half at risk during
+    that gap, as in a life table, and medians are rounded up to the grid.
+
+    The log-rank test takes all exact times, and is stratified by site. Curves with a
+    `weight` are not built yet. If `kaplan_meier` is the model, write `inputs = []`.
+    Otherwise all other columns are read as inputs, and must have no missing values.
+
+    Under a policy, sites move rows to neighbouring bins, and the confidence intervals
+    allow for that error. If the error is 12 rows and 120 rows are at risk, that is a
+    share of 0.1, and a margin m grows to √(m² + 0.1²). The curve ends once no more than
+    12 rows are left. The log-rank test uses the exact times, so it does not change.
+    """
 
     every: float = arg("step of the grid, in the target's unit", exclusive_minimum=0.0)
     until: float = arg("end of the grid", exclusive_minimum=0.0)
@@ -80,7 +100,31 @@ class KaplanMeier(Term):
 
 @record
 class Linear(Term):
-    """Least squares, or ridge regression with scikit-learn's `alpha = l2`."""
+    """Least squares, or ridge regression with scikit-learn's `alpha = l2`.
+
+    The held-out `loss` is the mean squared error. The following rules hold for
+    `logistic` and `poisson` too.
+
+    With `intercept = false`, the first column of `categories` has no reference level,
+    and gets a coefficient for each value, as in R.
+
+    Collinear columns are an error unless `l2` is set. Diamond detects only collinearity
+    that holds to 13 digits. A column that is the rounded sum of two others is therefore
+    fitted, and gets a huge standard error. A constant column gets the coefficient 0.
+
+    A regression sums a matrix with an entry for each pair of coefficients, so it allows
+    only 5,000 coefficients. `train.tolerance` bounds the error of the standardized
+    coefficients.
+
+    The table `fit` has the deviances, log-likelihood and AIC as in R, and R² or
+    1 - deviance / null deviance. The null model keeps the intercept and the offset.
+    Without an intercept, R² is taken about 0, not about the mean.
+
+    As in R's `sandwich::vcovCL`, variances from G clusters are multiplied by
+    G / (G - 1). For `linear` with n rows and k coefficients, they are also multiplied
+    by (n - 1) / (n - k), and clustered tests have G - 1 degrees of freedom. For
+    `errors = robust`, each row is a cluster.
+    """
 
     l2: float = _l2_arg()
     intercept: bool = _intercept_arg()
@@ -91,7 +135,19 @@ class Linear(Term):
 
 @record
 class Logistic(Term):
-    """Logistic regression of two or more classes, with scikit-learn's `C = 1 / l2`."""
+    """Logistic regression of two or more classes, with scikit-learn's `C = 1 / l2`.
+
+    With two classes, the coefficients are log odds of the class that comes last. With
+    more classes, each class has its own coefficients. These add up to zero over the
+    classes, unless `baseline` names a class to compare with.
+
+    `firth = true` adds half the log-determinant of the information to the
+    log-likelihood, which keeps coefficients finite where classes are separated. Its
+    intervals are Wald intervals from the unpenalized information matrix, and are only
+    rough for a column that separates the classes. With very few rows, the fit finds one
+    of possibly several optima. A regression takes only one of `l2`, `firth` and
+    `errors`. `firth`, `auroc` and offsets allow only two classes.
+    """
 
     l2: float = _l2_arg()
     intercept: bool = _intercept_arg()
@@ -114,7 +170,10 @@ class Logistic(Term):
 
 @record
 class Poisson(Term):
-    """Poisson regression of counts, or of rates if the table has an `exposure`."""
+    """Poisson regression of counts, or of rates if the table has an `exposure`.
+
+    The held-out `loss` is half the mean deviance.
+    """
 
     l2: float = _l2_arg()
     intercept: bool = _intercept_arg()
@@ -125,7 +184,21 @@ class Poisson(Term):
 
 @record
 class Cox(Term):
-    """Cox regression of the time to an `event`, stratified by site."""
+    """Cox regression of the time to an `event`, stratified by site.
+
+    `weight` and `offset` mean what they do in R's `coxph`. R switches to robust
+    errors if weights are fractional, but here you must set `errors = robust`. Robust
+    and clustered errors have no small-sample factor, as in `coxph`. Two times are tied
+    only if they are exactly equal, as with `timefix = FALSE` in R. The table `fit` has
+    the partial log-likelihood, AIC and the likelihood ratio test.
+
+    `predict` gives xβ, without the offset. That is the log hazard ratio against a row
+    whose numbers are all 0 and whose categories are at their reference levels. A site
+    without events adds nothing, and a note says so.
+
+    Each site has its own baseline hazard, which absorbs the effect of any column that
+    is constant within each site. Such a column is refused.
+    """
 
     errors: str = _errors_arg()
     terms: tuple[Transform, ...] = _terms_arg()
@@ -134,21 +207,39 @@ class Cox(Term):
 
 @record
 class KMeans(Term):
-    """k-means clustering by Lloyd's algorithm."""
+    """k-means clustering by Lloyd's algorithm.
+
+    `kmeans` draws its first centers from the columns' means and spreads, because
+    starting from actual rows would make those rows leave their site. It can find a
+    worse optimum than k-means++, so try several seeds.
+
+    `train.tolerance` bounds the relative move of a center in one pass.
+    """
 
     clusters: int = arg("number of clusters", default=8, minimum=1)
 
 
 @record
 class Components(Term):
-    """Principal component analysis."""
+    """Principal component analysis.
+
+    The model sums a matrix with an entry for each pair of columns, so it allows only
+    5,000 columns.
+    """
 
     rank: int = arg("number of components", default=2, minimum=1)
 
 
 @record
 class Factors(Term):
-    """Factorizes the ratings of two `categories` by alternating least squares."""
+    """Factorizes the ratings of two `categories` by alternating least squares.
+
+    `factors` takes `categories = [user, item]` and the rating as `target`. It takes
+    hundreds of passes to converge, so set `steps = 20` and expect a warning that it has
+    not converged.
+
+    `train.tolerance` bounds the relative fall of the objective in one pass.
+    """
 
     rank: int = arg("length of each factor", default=10, minimum=1)
     l2: float = arg(

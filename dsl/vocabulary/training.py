@@ -64,6 +64,16 @@ class Call:
 class Group(Term):
     """Parameters that are trained in a way of their own, and whole under `adapt`.
 
+    `rate` multiplies the optimizer's updates, weight decay included. A `frozen`
+    parameter has no gradient or optimizer state and is never exchanged, but the running
+    statistics of a frozen batch normalization are still updated.
+
+    An `optimizer=` that you pass from Python replaces the optimizer of `train`, and not
+    those of groups. Populations and adaptive periods also use only the optimizer of
+    `train`. `--set` cannot reach into a group. To change a group's `rate` from the
+    command line, declare a constant with `let`, use it in the group, and set the
+    constant.
+
     Example:
         >>> train = Train(groups=[Group(["embed*"], frozen=True)])
     """

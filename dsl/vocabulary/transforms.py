@@ -61,7 +61,11 @@ class Spline(Term):
 
 @record
 class Interaction(Term):
-    """Adds the products of columns, for each level but a category's reference."""
+    """Adds the products of columns, for each level but a category's reference.
+
+    An interaction of three columns adds only the products of all three. To get R's
+    `a * b * c`, also list the three pairs as interactions.
+    """
 
     columns: tuple[str, ...] = arg(
         "two or more of the `inputs` and `categories`", allows_bare_name=True

@@ -22,6 +22,9 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
 
     FOLDER has a text or image classifier, or a causal language model. Only its JSON,
     vocabulary and safetensors are read. Requires the extra `import`.
+
+    The import compares the converted model's logits with those of PyTorch, and writes
+    nothing if they differ by more than a thousandth of the largest logit.
     """
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.weights.importing import import_folder

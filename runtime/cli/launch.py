@@ -192,6 +192,9 @@ def launch(**values: Any) -> None:
 
     FILE is a scheme, or a Python script that calls diamond.run, whose own arguments
     follow after --. With a script, --out is the directory of crash.json.
+
+    `crash.json` has the `rank`, its last `step`, the `kind` (`exit`, `signal`, `frozen`
+    or `stuck`), the `code` and a readable `cause`.
     """
     plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     args = LaunchOptions(plugin_files=plugin_files, **values)

@@ -104,6 +104,14 @@ def plan(
 
     If nothing fits the memory or the budget, it shows what comes closest, writes
     nothing, and exits with 1.
+
+    With `--format json`, `choice` maps the path of each `auto` to the chosen value, and
+    `candidates` lists every candidate that was estimated. A candidate's `memory_bytes`
+    includes the codec's working memory only if its `counts_coding` is true.
+
+    --measure trains on one device, with a small batch and a constant learning rate. A
+    pretrained or plugin model is not made smaller, and a copy of more than 2 million
+    parameters is refused.
     """
     from diamond.dsl import holes
     from diamond.dsl.syntax.source_file import read_source

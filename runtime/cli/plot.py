@@ -62,6 +62,9 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> Non
     Each RUN is a run directory; by default, all in runs/. The metric is plotted against
     steps, wall-clock time and bytes sent per device. A star marks the best checkpoint
     if train.keep tracks one. Requires the extra `plot`.
+
+    A curve of more than 600 points is thinned to the lowest and the highest value of
+    each stretch of steps, here and in a report.
     """
     to = prepare_chart(to, "plot")
     from diamond.dsl.diagnostics.wording import format_count

@@ -47,6 +47,10 @@ def predict(run: Path, inputs: Path, to: Path, ids: tuple[str, ...]) -> None:
     in the same way. It can also be a .npy file with one row per example, or a .npz file
     with the input key used in training. The output contains classes and their
     probabilities, or the predicted values for regression.
+
+    Targets are optional, and an unseen category is encoded as all zeros and reported.
+    In a CSV file, text that a spreadsheet would evaluate as a formula gets an
+    apostrophe in front, whereas `.parquet` keeps it unchanged.
     """
     # Deferred so that `diamondc --help` does not import NumPy or JAX.
     from diamond.runtime.inference import prediction_files

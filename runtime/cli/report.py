@@ -44,6 +44,19 @@ def report(run: Path, to: Path, table: str | None) -> None:
     RUN is the directory of a run or of a sweep, finished or not, or the journal of
     `compare --to`. The data is not needed. The page is one file without scripts, and
     requires the extra `statistics`.
+
+    `report` overwrites a file only if that is a page which it wrote earlier, or a CSV
+    file with the same header.
+
+    For a run on the mesh engine, the bytes sent are computed from the scheme. Otherwise
+    they are measured: the launcher of actors and `serve` count the arrays that they
+    received, and `join` counts all of the site's messages, with an estimate of the
+    network's headers. A report at the coordinator has the table of coefficients and the
+    other results only once the run has ended.
+
+    A CSV file is UTF-8. A name that a spreadsheet would evaluate, such as `=1+1`, gets
+    an apostrophe in front. A spreadsheet may still read a name such as `007` as a
+    number, unless you import its column as text.
     """
     if to.suffix.lower() == ".csv":
         from diamond.runtime.inference.sums import read_findings

@@ -87,6 +87,13 @@ def run(
     Several processes train one scheme if each has --coordinator, --num-processes and
     --process-id, or if a scheduler has started them. They share the run directory, and
     the first one reports the progress. See also diamondc launch.
+
+    The logged loss is the mean over at most ten steps. Until the first such mean is
+    ready, the progress line shows the loss of single steps, computed on process 0's
+    part of the batch. A run from pretrained weights also shows its held-out metrics at
+    `step 0`, before any training. These are only printed, and neither logged nor sent
+    to other sites. Sweeps, populations, actors and runs under a policy skip that
+    evaluation.
     """
     process = ProcessOptions(**process_values)
     with process.report_to_supervisor() as heartbeat:

@@ -59,6 +59,11 @@ def sample(
     The run must have been trained on `data text`, or have started from a pretrained
     model with a tokenizer. The prompt and its continuation are streamed to stdout, or
     with --chat the answers. They stop at the `separator` or the model's end token.
+
+    With --chat, a `transformer` caches the attention keys and values of earlier turns.
+    An imported model is slower, since it computes a sequence of its full length for
+    each new token. If the conversation outgrows that length, or the positions of GPT-2,
+    the oldest turns are dropped.
     """
     if (system := settings.pop("system")) is not None and not chat:
         raise click.UsageError("--system needs --chat")

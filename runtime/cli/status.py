@@ -38,6 +38,11 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     `training` while a process on any host is training in the directory, and `waiting`
     while `serve` or `join` waits for others. A run of --engine actors or of serve also
     gets a line about its members, and a private run its promise.
+
+    A run is `stopped` after an interruption or a failure, `restarting` while `launch`
+    restarts its processes, and `finished early` if `patience` ended it. For actors, the
+    JSON output has `members`, with each one's `state` (`awaited`, `present` or `lost`),
+    `since_step` and `times_lost`.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table

@@ -126,6 +126,15 @@ def sweep(
     improves the fastest, and none is starved. One without `vary` is a single trial.
 
     The exit code is 1 if every trial of a scheme diverged or failed.
+
+    A trial is saved at least every ten minutes. Under `non_finite`, a trial therefore
+    rolls back to that save, and not only to the steps of `train.checkpoint`. A change
+    to what a trial computes, `vary`, the metric, pruning or the libraries' versions
+    starts a new directory. A new version of Diamond alone does not.
+
+    With `--format json`, each scheme has `best` and `trials`. A trial's `values` are as
+    `--set` takes them, and its `numbers` are the same values as plain numbers, without
+    units such as `%`.
     """
     with freeze_imports():
         from diamond.dsl.syntax.source_file import read_source

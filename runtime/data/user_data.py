@@ -66,6 +66,16 @@ def dataset(
     The loss receives batches with the structure and the types of `source`. Only 64-bit
     numbers are narrowed to 32 bits, unless the scheme's precision is fp64.
 
+    A data frame that you pass alone becomes a dict of its columns. One inside a tuple
+    or a dict, as in `(frame, labels)`, becomes a matrix, and later frames are matched
+    to its columns by name. Held-out data is kept in memory.
+
+    A sequence that exceeds its length in `pad_to` is refused, and never cut. Name a
+    nested array as `"text/ids"`.
+
+    At most 20,000 examples or 64 MiB are checked at the start. A later example that
+    fails stops the run with a checkpoint.
+
     Args:
         source: One of three forms. Arrays with one row per example, in any tree of
             dicts and tuples, or a data frame. An object with `__len__` and
