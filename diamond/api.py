@@ -119,6 +119,12 @@ def compile(
     `batch`. It is skipped for a loss with random numbers or a `while_loop`, and for
     models beyond 100 million parameters.
 
+    A loss gets PyTorch's tensors if the model is a `torch.nn.Module`, and JAX's arrays
+    if it is an imported model. There is one exception: a function that uses only the
+    other library gets that library's arrays. A loss that calls `jnp.mean` and never
+    mentions `torch`, for example, gets JAX's arrays even for a module. Diamond looks
+    only at the function itself, and not at the functions that it calls.
+
     Args:
         scheme: The training configuration.
         model: An nnx module or a function `rngs -> module`. Defaults to the scheme's
@@ -266,6 +272,11 @@ def run(
     Checkpoints record the names, settings and shapes of a custom model, loss and
     optimizer, but not their code. If the code changes, the run resumes with the new
     code.
+
+    Under `change`, a new `every` or `delay` of `local` must not lose or repeat a
+    message that is on its way. A run with `every = 10` and `delay = 3` that stopped at
+    step 101 is waiting for the message of step 100. It can change to `every = 20`,
+    which also sends at step 100, but not to `every = 30`.
 
     Args:
         scheme: The training configuration.

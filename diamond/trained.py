@@ -162,6 +162,10 @@ def sample(
     Without `pretrained` weights, the model attends to at most `context` tokens, as in
     training.
 
+    Diamond trains on windows of text that have no beginning-of-sequence (BOS) token, so
+    `sample` adds none to a prompt. To get the same tokens in `transformers`, pass
+    `add_special_tokens=False` to its tokenizer.
+
     Args:
         out: The run directory of a `transformer` or an imported language model.
         prompt: The text to continue.

@@ -85,6 +85,9 @@ def loss(function: Function) -> Function:
 def data(function: Function) -> Function:
     """Registers a data source under the lowercased name of `function`.
 
+    With a `partition`, the `batch` that the function passes to `diamond.dataset` is
+    that of all sites together, and each site needs at least that many examples.
+
     Args:
         function: A function that returns a `diamond.dataset`. Its parameters become
             settings of the `data` block.

@@ -16,6 +16,9 @@ A user-defined model is sharded along the dims named by `shard` rules or by its
 parameter metadata. XLA's partitioner then chooses the collectives, so `Program.certify`
 reports them but cannot check them against a prediction.
 
+Where XLA shards a user's model, the bytes that `explain` gives for batch statistics are
+an upper bound, since XLA may send only a shard of them.
+
 Cost: each block all-reduces `[examples, tokens, width]` twice in the forward pass and
 twice in the backward pass. A sharded vocabulary adds one such all-reduce per pass, and
 three of `[examples, tokens]` for the cross entropy.

@@ -38,6 +38,10 @@ stage 3 only V/N parameters. Gradients encoded to p bytes cost p (N-1)/N per ste
 
 Special cases: the result equals single-device training, except for codec error.
 
+A run usually resumes with another number of shards. But if an outer axis exchanges with
+`powersgd` or `gradiveq`, the codec keeps its state for each shard, so the run resumes
+only on its original mesh.
+
 References: S. Rajbhandari, J. Rasley, O. Ruwase and Y. He, "ZeRO: memory optimizations
 toward training trillion parameter models", arXiv 1910.02054, 2019; G. Wang et al.,
 "ZeRO++: extremely efficient collective communication for giant model training", arXiv

@@ -38,6 +38,12 @@ def synchronous(
 
     With the default arguments this is equivalent to `jax.lax.pmean`.
 
+    Like every exchange that you call yourself, this one knows only its own axis, and
+    has no seed of a run. A random codec therefore draws the same numbers at every
+    position of your other axes, and in every run. If you nest two exchanges, the outer
+    one does not update the state of the inner one, such as the centre of `elastic`, as
+    it would in a scheme. With a codec, an exchange computes on 16-bit tensors in fp32.
+
     Args:
         axis: Name of a manual mesh axis.
         compression: Codec for the communicated values, such as `diamond.Int8()`.

@@ -138,6 +138,11 @@ class Arrays(Term):
 
     Held-out data is refused if the loss ignores all of its targets.
 
+    In the token arrays of `transformers`, `labels` are usually a copy of the inputs.
+    Diamond detects that, and shifts them by one token. If the arrays have an
+    `attention_mask`, it also moves any padding to the end of each sequence. A loss or a
+    model of your own gets the arrays as they are.
+
     Example:
         >>> data = Arrays("train.npz", held_out="test.npz")
     """
@@ -211,6 +216,18 @@ class Table(Term):
 
     `inputs = []` gives a model that learns by sums no numeric inputs. Any other model
     treats it as if `inputs` were left out.
+
+    A streamed table takes only the partition `files`, and needs 160 MiB of memory for
+    each site that a process runs.
+
+    A `key` joins the tables of several parties. Keys must be unique, and rows whose key
+    is missing at any party are dropped. Each party needs an input column, and may have
+    at most 128 MiB of fp32 values, since its table is held in memory.
+
+    For a column of `text`, the imported model's tokenizer cuts each text to the
+    `--length` that the model was imported with, or pads it with -1, and the run warns
+    of cut and empty texts. A missing value is an empty text, and a policy's `columns`
+    must include the column.
 
     Example:
         >>> data = Table("visits.csv", target="outcome", group="patient_id")

@@ -44,7 +44,13 @@ class F1(Term):
 
 @record
 class Auroc(Term):
-    """One-vs-rest area under the ROC curve, averaged over classes."""
+    """One-vs-rest area under the ROC curve, averaged over classes.
+
+    Where sites keep their data, each site sorts its scores into 512 bins, and counts
+    the rows of each class in each bin. It merges neighbouring bins until no count is
+    below its policy's `rows`. The result's `auroc_error_bound` says how far the exact
+    area can be from the reported one.
+    """
 
 
 @record

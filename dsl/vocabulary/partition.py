@@ -34,7 +34,10 @@ class Files(Partition):
 
 @record
 class ByColumn(Partition):
-    """Assigns the rows of a table to sites by the value in one column."""
+    """Assigns the rows of a table to sites by the value in one column.
+
+    The sites get the values in sorted order.
+    """
 
     name: str = arg("column with one distinct value per site", allows_bare_name=True)
 

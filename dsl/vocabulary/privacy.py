@@ -21,6 +21,13 @@ class Private(Term):
     probability is below ten times `delta`, Diamond lowers `delta` to a tenth of the
     probability, and adds the noise for that.
 
+    The noise allows for a few spare steps, which restarts use up. To lose none of them,
+    a run waits for each checkpoint to be written. If a stop signal arrives while the
+    training step is being compiled, the run waits for that too.
+
+    An example's loss is that of a batch of this example alone, and for a `diamond.Mean`
+    it is the numerator. A gradient that is not finite silently counts as zero.
+
     Example:
         >>> Private(epsilon=3).delta
         1e-05

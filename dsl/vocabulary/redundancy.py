@@ -20,6 +20,13 @@ class Quorum(Redundancy):
 
     Replicas can only be late if they are separate processes, under
     `launch --engine actors`.
+
+    If a member freezes just after an exchange, even a quorum waits until its heartbeat
+    times out.
+
+    With overlap, an exchange may take several trips to the launcher and back. Under a
+    `quorum`, members do not train during the last trip, since all would then wait for
+    the steps of a slow one.
     """
 
     members: int = arg("minimum number of replicas per exchange", minimum=1)

@@ -124,6 +124,9 @@ class Linear(Term):
     G / (G - 1). For `linear` with n rows and k coefficients, they are also multiplied
     by (n - 1) / (n - k), and clustered tests have G - 1 degrees of freedom. For
     `errors = robust`, each row is a cluster.
+
+    `predict` gives the value, or for `logistic` the probabilities and for `poisson` the
+    rate. `export` writes the arrays `coefficients` and `intercept`.
     """
 
     l2: float = _l2_arg()
@@ -214,6 +217,8 @@ class KMeans(Term):
     worse optimum than k-means++, so try several seeds.
 
     `train.tolerance` bounds the relative move of a center in one pass.
+
+    `predict` gives the cluster's number, and `export` writes `centers` and `sizes`.
     """
 
     clusters: int = arg("number of clusters", default=8, minimum=1)
@@ -225,6 +230,9 @@ class Components(Term):
 
     The model sums a matrix with an entry for each pair of columns, so it allows only
     5,000 columns.
+
+    `predict` gives the coordinates, and `export` writes `components`, `variances`,
+    `shares`, `mean` and `scale`.
     """
 
     rank: int = arg("number of components", default=2, minimum=1)
@@ -239,6 +247,8 @@ class Factors(Term):
     not converged.
 
     `train.tolerance` bounds the relative fall of the objective in one pass.
+
+    `predict` gives the rating, and `export` writes `users`, `items` and `mean`.
     """
 
     rank: int = arg("length of each factor", default=10, minimum=1)

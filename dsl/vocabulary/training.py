@@ -94,6 +94,19 @@ class Train(Term):
 
     `steps`, `evaluate` and `checkpoint` also accept `Epochs(n)`.
 
+    Under `offload = optimizer`, the state of exchanges and the `average` stay on the
+    device. With a `pipeline`, about half of the optimizer state is on the device at the
+    same time. Under `offload = parameters`, each layer has its own messages, so a
+    link's latency counts once for each. Under either setting, delayed exchanges on a
+    mesh do not overlap with later steps. `explain` omits two costs in pinned memory.
+    Under `offload = optimizer`, actors and `serve` take two to three times the
+    optimizer state. Under `offload = parameters`, evaluating replicas that differ takes
+    another copy of the parameters.
+
+    A run cannot resume with a switch to or from `offload = parameters` if it has a
+    codec's residuals or gossip with `push_sum`, because `parameters` stores that state
+    layer by layer.
+
     Example:
         >>> schedule = Call("warmup_cosine", (("peak", 3e-4), ("warmup", 200)))
         >>> train = Train(Call("adamw", (("lr", schedule),)), steps=5000, clip=1.0)

@@ -18,6 +18,16 @@ def audit(run: Path, output_format: str) -> None:
 
     RUN is the run directory of `diamondc join`. Its audit.jsonl has a line for each
     consent, and one with the kind, size and digest of each message.
+
+    Each line has a `time`, the coordinator's address under `to`, and an `event`, which
+    is `agreed` or `sent`.
+
+    A line of `agreed` has `who` (the account, and any --agreed-by), `how`, the `run`,
+    the digest of the `scheme`, the `text` that was shown, and the `names`. A consent
+    that was copied from another run directory names that directory under `from`.
+
+    A line of `sent` has the `kind` of a message, and its `bytes` and `sha256` before
+    encryption, but no values.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.runtime.federation.audit import AGREED, SENT, summarize_audit

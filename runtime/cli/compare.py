@@ -171,6 +171,10 @@ def compare(
     bytes, estimated time and money to that quality with intervals over seeds, and a
     verdict against the first scheme. A target that is not reached is a result, with
     exit code 0. An invalid scheme stops the command before any training.
+
+    If runs/compare.jsonl cannot be written, finished trainings are kept in
+    ~/.cache/diamondc. Delete the file to train anew. A data file above 1 GiB is
+    recognized only by its size and time of change.
     """
     context = click.get_current_context()
     flags = {option.name: option.opts[0] for option in context.command.params}

@@ -75,6 +75,27 @@ def join(
     A broken connection is dialed again, and the same command resumes after a restart.
     At the end, the run directory has the model for `predict` and `export`. Requires
     the extra `sites`.
+
+    A site sends its whole tokenizer with the final model only if the coordinator lacks
+    the same file, at the scheme's path or in the model's folder. `explain` does not ask
+    the coordinator, so it lists the tokenizer in either case.
+
+    A site that returns fetches the mean updates that it missed. In three cases, it gets
+    the whole state from another site instead. First, the missed updates together are
+    at least as large as the state, as without a codec or after a long absence. Second,
+    the state cannot be computed from the mean updates, as under `gossip`, `adasum`, a
+    `ring` or a `tree`. Third, the run has gone back to a checkpoint that the site
+    lacks, or a `quorum` has gone on without the site.
+
+    So that a restart compiles nothing, `join` keeps its compiled steps in
+    `~/.cache/diamondc/compiled` until the run has ended.
+
+    If you join the same study with another `--out`, `join` looks for the earlier run
+    directory in `runs/` and beside the new one. It copies the site's key, its consent
+    and its count of sent bytes from there.
+
+    Diamond recognizes a new version of a large file by its size and its first and last
+    64 KiB. If only the middle has changed, the site may refuse the file.
     """
     from diamond.runtime.federation.network.addresses import (
         describe_route,

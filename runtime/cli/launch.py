@@ -195,6 +195,10 @@ def launch(**values: Any) -> None:
 
     `crash.json` has the `rank`, its last `step`, the `kind` (`exit`, `signal`, `frozen`
     or `stuck`), the `code` and a readable `cause`.
+
+    With --hosts MIN:MAX, the run restarts on all hosts if fewer than MIN would remain.
+    A failure uses up one of the `--restarts`, but a rejoin does not. `events.jsonl`
+    records each change.
     """
     plugin_files = click.get_current_context().meta[PLUGIN_FILES_KEY]
     args = LaunchOptions(plugin_files=plugin_files, **values)

@@ -27,6 +27,10 @@ def lsp(plugin_files: tuple[str, ...]) -> None:
     An editor starts this command, and talks to it on stdin and stdout. It gets
     diagnostics and their fixes, completion, hover and formatting. Requires the extra
     `lsp`.
+
+    The editor offers a fix only if the error says exactly what to write, as in "did you
+    mean `every`?". The server offers no completions inside a `vary` block, and a file
+    with syntax errors is not formatted.
     """
     try:
         with freeze_imports():

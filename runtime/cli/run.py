@@ -94,6 +94,17 @@ def run(
     `step 0`, before any training. These are only printed, and neither logged nor sent
     to other sites. Sweeps, populations, actors and runs under a policy skip that
     evaluation.
+
+    With several processes, the output of NCCL and XLA goes to `diamondc-*.log` in each
+    host's temporary directory. The file is kept after a failure, unless it is empty.
+    Diamond reads it to tell a lost process from a crash, so errors are logged even if
+    `GRPC_VERBOSITY` or `TF_CPP_MIN_LOG_LEVEL` asks for silence.
+
+    Progress shows examples or tokens a second, without the time of compilation,
+    evaluation and checkpoints. On an A100, H100, H200, or TPU v4 to v6e, it also shows
+    `mfu`, the model's floating-point operations a second as a share of the device's
+    advertised peak. Operations that are repeated, as under `remat`, count only once.
+    `mfu` has been tested only with simulated devices.
     """
     process = ProcessOptions(**process_values)
     with process.report_to_supervisor() as heartbeat:

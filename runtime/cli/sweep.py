@@ -135,6 +135,10 @@ def sweep(
     With `--format json`, each scheme has `best` and `trials`. A trial's `values` are as
     `--set` takes them, and its `numbers` are the same values as plain numbers, without
     units such as `%`.
+
+    If a trial fails in only some processes, the sweep ends with an error after two
+    minutes. A sweep may go on with another number of processes, unless each reads only
+    its own site's data.
     """
     with freeze_imports():
         from diamond.dsl.syntax.source_file import read_source

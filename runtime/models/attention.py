@@ -141,6 +141,8 @@ def causal_attention(
     Beyond 1,024 tokens, it never holds a score for each pair of them: it takes the
     accelerator's fused kernel, or works in blocks.
 
+    Beyond 1,024 tokens, this function has no forward-mode derivative.
+
     Args:
         q: Queries, `[examples, tokens, heads, head_dim]`.
         k: Keys, `[examples, tokens, kv_heads, head_dim]`. `kv_heads` divides `heads`.
