@@ -21,10 +21,11 @@ import jax
 
 from diamond.dsl.diagnostics.wording import format_table
 from diamond.dsl.load import load_text
-from diamond.runtime.data.dataset import no_log
+from diamond.runtime.assembly.loading import load_data
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.processes import ALONE
-from diamond.runtime.training.loading import load_data
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import Session
 
 STEPS = 512
 SCHEME = """
@@ -72,7 +73,7 @@ def train(setting: Setting, seed: int) -> Outcome:
     """Trains one seed, with the programs that all seeds of a setting share."""
     program = _open(setting).program
     scheme = replace(program.scheme, train=replace(program.scheme.train, seed=seed))
-    data, _ = load_data(scheme, Path(), None, ALONE, no_log)
+    data, _ = load_data(scheme, ReadOptions(), None, ALONE)
     state = program.init(jax.random.key(seed))
     for step in range(STEPS):
         state, _ = program.step(state, data.batch_at(step))

@@ -24,7 +24,9 @@ import pyarrow.parquet as pq
 
 from benchmarks.interleave import compared
 from diamond.dsl.vocabulary import MeanSquaredError, Table
-from diamond.runtime.data import Dataset, Prefetcher, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import Dataset, Prefetcher
+from diamond.runtime.data.options import ReadOptions
 
 COLUMNS, ROWS_PER_GROUP, ROWS_PER_FILE, NUM_FILES = 20, 50_000, 1_000_000, 12
 TERM = Table(files="*.parquet", target="y", batch=1024)
@@ -33,7 +35,7 @@ STEP = 0.01  # seconds
 WORKER = """
 import pathlib, sys, time
 from diamond.dsl.vocabulary import MeanSquaredError, Table
-from diamond.runtime.data import open_data
+from diamond.runtime.assembly.sources import open_data
 for line in sys.stdin:
     start = time.process_time()
     table = Table(line.strip(), "y", 1024, categories=("c",), scale="standard")
@@ -76,7 +78,7 @@ def write_tables(folder: Path, gigabytes: float) -> float:
 
 def open_table(folder: Path, seed: int = 0) -> Dataset:
     """Opens the tables."""
-    return open_data(TERM, folder, seed, loss=MeanSquaredError())
+    return open_data(TERM, ReadOptions(folder, seed=seed, loss=MeanSquaredError()))
 
 
 def measure_rate(folder: Path, steps: int = 8000) -> float:

@@ -29,6 +29,12 @@ from diamond.dsl.load import load_scheme, verify_scheme
 from diamond.dsl.support import check_support, list_objections
 from diamond.dsl.vocabulary import Linear, Scheme
 from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.methods import name_user_sums
+from diamond.runtime.assembly.models import Examples, add_imported, build_task
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.buckets.data_cache import open_root, read_configs_from
 from diamond.runtime.buckets.homes import open_to_read, to_run_path
 from diamond.runtime.checkpoints import CheckpointReader
@@ -38,7 +44,7 @@ from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import no_log, pass_warnings
 from diamond.runtime.data.open import convert_epochs
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.devices import keep_precision
@@ -48,14 +54,10 @@ from diamond.runtime.processes.join import find_peers
 from diamond.runtime.processes.launched import LAUNCHED
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.sums.build import name_user_sums
 from diamond.runtime.sums.contract import Sums
 from diamond.runtime.tasks.user_parts import UserParts
 from diamond.runtime.training.metrics import MetricsCallback
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
-from diamond.runtime.weights.imported import open_imported, start_model
 
 
 def load(
@@ -207,11 +209,16 @@ def compile(
         )
     # Lengths in epochs can only be converted to steps once the dataset size is known.
     scheme = convert_epochs(scheme, data)
-    user_parts = UserParts(model, loss, optimizer, metrics, forward).with_plugins(
-        scheme, open_imported(scheme, root)
+    parts = add_imported(
+        scheme, root, UserParts(model, loss, optimizer, metrics, forward)
     )
-    task = user_parts.make_task(scheme, data, shapes, read_batch, template)
-    task = start_model(task, user_parts.model, scheme, root, warnings.warn)
+    if data is None and model is None and has_private_files(scheme):
+        # A built-in model takes its sizes from the data of all sites.
+        data, _ = flatten_dataset(open_data(scheme, root), scheme.train.precision)
+    examples = Examples(data, shapes, read_batch, template)
+    task = build_task(
+        scheme, parts, examples, ReadOptions(root, log=warnings.warn)
+    ).task
     return build_program(scheme, task, shapes, devices, overlap=overlap)
 
 

@@ -10,8 +10,8 @@ import sys
 import pytest
 
 from diamond.dsl.load import load_scheme
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.training.session import open_session
 from tests.helpers.launching import (
     children_of,
     environment,

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from diamond.dsl.load import load_scheme
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.training.session import open_session
 from tests.helpers.launching import children_of, is_there, launch, same_bits, scheme_in
 
 KILLS, HEARTBEAT, STEPS = 20, 10, 3000

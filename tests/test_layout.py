@@ -219,7 +219,7 @@ def test_training_and_serving_need_no_extra_but_their_own():
 import sys
 extras = "PIL", "pyarrow", "tokenizers", "grpc", "cryptography"
 sys.modules.update(dict.fromkeys(extras))
-import diamond.runtime.training.run, diamond.runtime.islands.launch
+import diamond.runtime.assembly.run, diamond.runtime.islands.launch
 import diamond.runtime.cli.explain, diamond.runtime.federation.link_bytes
 del sys.modules["grpc"], sys.modules["cryptography"]
 import diamond.runtime.federation.serve, diamond.runtime.federation.join

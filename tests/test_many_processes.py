@@ -15,10 +15,10 @@ import pytest
 from diamond.dsl.check.presets import PRESETS
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_scheme, load_text
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.console.progress import NoProgress
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from tests.helpers.launching import (
     children_of,
     distance,
@@ -421,7 +421,7 @@ import jax
 from diamond.dsl.load import load_scheme
 from diamond.runtime.processes.cluster import Cluster
 from diamond.runtime.processes.join import join_cluster
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 cluster = Cluster("options", sys.argv[2], 2, int(sys.argv[3]))
 peers = join_cluster(cluster, heartbeat_timeout=30, interface="lo")
 scheme, _ = load_scheme(sys.argv[1])

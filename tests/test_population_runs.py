@@ -14,6 +14,7 @@ from flax import nnx
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.failures import Failure, RunError
@@ -22,7 +23,6 @@ from diamond.runtime.tasks.task import make_task
 from diamond.runtime.training.lineage import trace_schedule
 from diamond.runtime.training.metrics import read_records
 from diamond.runtime.training.saved_weights import read_weights
-from diamond.runtime.training.session import open_session
 from diamond.runtime.training.stack import open_engine
 from tests.test_resume import arrays
 

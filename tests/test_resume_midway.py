@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.leaves import from_arrays, name_leaves
 from diamond.runtime.console.progress import NoProgress
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from tests.test_resume import arrays
 
 STOP, STEPS = 7, 13

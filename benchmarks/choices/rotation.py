@@ -23,7 +23,8 @@ from benchmarks.frontier.paces import BURST_BYTES, find_period, start_hosts
 from diamond.compiler.program.overlap_plan import has_delayed_means
 from diamond.compiler.step.state import State
 from diamond.dsl.load import load_text
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.training.session import Session
 
 # A turn is timed for about so many seconds, and over whole periods.
 TURN = 0.25

@@ -30,10 +30,11 @@ from benchmarks.frontier.clock import Snapshot, time_training
 from benchmarks.frontier.contest import SCHEMES, Contest
 from benchmarks.frontier.meter import print_step
 from diamond.compiler.plan.plan import list_step_variants
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.cluster import Cluster
 from diamond.runtime.processes.join import join_cluster
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import Session
 
 HEARTBEAT = 600
 CACHE = Path.home() / ".cache" / "diamond-frontier"

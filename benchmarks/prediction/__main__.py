@@ -35,8 +35,8 @@ from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimates import add_work
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.planning import probes
-from diamond.runtime.training.session import open_session
 
 Record = dict[str, Any]
 

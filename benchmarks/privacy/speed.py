@@ -18,8 +18,9 @@ from torch import nn
 
 import diamond
 from benchmarks.interleave import compared
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.privacy.method import find_sampling
 from diamond.runtime.privacy.sampling import PrivateBatches
-from diamond.runtime.training.session import open_session
 
 BATCH, REPEATS = 128, 4
 
@@ -52,7 +53,9 @@ def open_ours(model: object, x: np.ndarray, y: np.ndarray) -> Callable[[], None]
     session = open_session(
         diamond.Scheme("a", model, train=train), Path(), user_data=data
     )
-    batches = PrivateBatches(session.data, session.sampling, 100, lambda parts: None)
+    batches = PrivateBatches(
+        session.data, find_sampling(session), 100, lambda parts: None
+    )
     states = [session.program.init(jax.random.key(0))]
 
     def step() -> None:

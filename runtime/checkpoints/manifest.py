@@ -27,7 +27,7 @@ from diamond.runtime.storage.visibility import wait_until_visible
 NAME = MANIFEST_FILE
 STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
 # Format 2 adds `reading` to a table's `inputs.json`, and the directories of
-# `frozen.py`. See also `data/format_1.py`.
+# `frozen.py`. See also `data/old_formats.py`.
 # Format 3 adds `imported/`, the flow of rows, and the state of `gained_parameters.py`.
 # Format 4 keeps the logs of a bucket in pieces, and lists no files of private data.
 FORMAT_VERSION = 4

@@ -141,9 +141,9 @@ def _plan_variant(
     check_support(scheme, "compare", InvalidSchemeError)
 
     from diamond.compiler.program.estimates import add_work
+    from diamond.runtime.assembly.session import open_session
     from diamond.runtime.devices import keep_precision
     from diamond.runtime.planning.calibration import find_machine
-    from diamond.runtime.training.session import open_session
 
     with keep_precision(), source_map.locate_errors():
         session = open_session(scheme, Path(variant.file).parent, engine=None)

@@ -16,7 +16,7 @@ from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
-from diamond.runtime.cli.site_data import site_data
+from diamond.runtime.cli.site_data import Descriptions, site_data
 
 if TYPE_CHECKING:
     from diamond.compiler.cost.machine import Machine
@@ -67,6 +67,7 @@ def explain(
     output_format: str,
     site: int | None,
     policy_file: str | None,
+    descriptions: Descriptions | None,
     data_root: str | None,
 ) -> None:
     """Explain what a scheme does.
@@ -91,7 +92,7 @@ def explain(
             raise click.UsageError(
                 "--site reads the site's own files: omit --data-root"
             )
-        _explain_site(file, overrides, site, policy_file)
+        _explain_site(file, overrides, site, policy_file, descriptions)
         return
     scheme, source_map = load_scheme(file, overrides)
 
@@ -99,17 +100,16 @@ def explain(
     with freeze_imports():
         from diamond.dsl.vocabulary.hardware import ACCELERATORS
         from diamond.runtime import targets
+        from diamond.runtime.assembly.data import open_present_sites
+        from diamond.runtime.assembly.explanation import explain_session
+        from diamond.runtime.assembly.session import open_session
         from diamond.runtime.buckets.data_cache import open_root
         from diamond.runtime.data.dataset import pass_warnings
-        from diamond.runtime.data.open_scheme import open_present_sites
-        from diamond.runtime.data.site_data import is_active as has_site_data
         from diamond.runtime.failures import wrap_value_errors
         from diamond.runtime.federation.link_bytes import describe_link
         from diamond.runtime.planning.calibration import find_machine
-        from diamond.runtime.training.explanation import explain_session
-        from diamond.runtime.training.session import open_session
 
-    if policy_file or has_site_data():
+    if policy_file or descriptions:
         raise click.UsageError("--policy and --site-data are one site's: add --site N")
     certify = certify or num_devices is not None
     device = scheme.accelerator if certify and num_devices is None else None
@@ -151,7 +151,11 @@ def explain(
 
 
 def _explain_site(
-    file: str, overrides: tuple[str, ...], site: int, policy_file: str | None
+    file: str,
+    overrides: tuple[str, ...],
+    site: int,
+    policy_file: str | None,
+    descriptions: Descriptions | None,
 ) -> None:
     policy = load_policy(policy_file)
     scheme, source_map = load_scheme(file, overrides, policy=policy)
@@ -159,7 +163,7 @@ def _explain_site(
         from diamond.runtime.federation.rehearsal import rehearse_site
     policies = key_by_ledger(policy, policy_file)
     with source_map.locate_errors():
-        click.echo(rehearse_site(scheme, site, policies, print_note))
+        click.echo(rehearse_site(scheme, site, policies, print_note, descriptions))
 
 
 def _build_json_report(
@@ -169,11 +173,11 @@ def _build_json_report(
     from diamond.compiler.program.estimates import add_flops, add_work
     from diamond.compiler.program.explain_runs import serialize_runs
     from diamond.compiler.program.interruptions import serialize_interruptions
+    from diamond.runtime.assembly.explanation import list_disclosures
     from diamond.runtime.data.sites import SiteDataset
     from diamond.runtime.deprecated import add_old_plan_keys
     from diamond.runtime.federation.link_bytes import estimate_link_bytes
     from diamond.runtime.privacy.promise import make_promise
-    from diamond.runtime.training.explanation import list_disclosures
 
     shapes = session.step_shapes
     plan = add_flops(session.plan, session.task, shapes)

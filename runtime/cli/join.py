@@ -22,7 +22,7 @@ from diamond.runtime.cli.scheme import (
     key_by_ledger,
     load_policy,
 )
-from diamond.runtime.cli.site_data import site_data
+from diamond.runtime.cli.site_data import Descriptions, site_data
 from diamond.runtime.failures import SetupError
 from diamond.runtime.system.stop_signals import raise_on_stop_signals
 
@@ -58,6 +58,7 @@ def join(
     invitation: str,
     rest: tuple[str, ...],
     policy_file: str | None,
+    descriptions: Descriptions | None,
     out: Path | None,
     agrees: bool,
     agreed_by: str | None,
@@ -141,6 +142,7 @@ def join(
         plugins=digest_plugins(click.get_current_context().meta[PLUGIN_FILES_KEY]),
         timeout=heartbeat_timeout,
         who=f"{agreed_by} as {_name_account()}" if agreed_by else _name_account(),
+        descriptions=descriptions,
     )
     progress = open_progress(sys.stderr)
     # The others go on without this site, so it has nothing to save.

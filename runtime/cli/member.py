@@ -58,11 +58,11 @@ def member(
             with explain_library_errors():
                 from diamond.dsl.load import load_text
                 from diamond.dsl.vocabulary.members import count_member_devices
+                from diamond.runtime.assembly.session import open_session
                 from diamond.runtime.devices import prepare_devices
                 from diamond.runtime.islands.job import Job
                 from diamond.runtime.islands.roles import compile_member
                 from diamond.runtime.storage.run_layout import RunDirectory
-                from diamond.runtime.training.session import open_session
 
             scheme, _ = load_text(scheme_text, f"{out}/scheme")
             num_devices = count_member_devices(scheme)

@@ -11,7 +11,7 @@ import click
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.cli.site_data import site_data
+from diamond.runtime.cli.site_data import Descriptions, site_data
 
 
 @click.command(
@@ -40,7 +40,13 @@ from diamond.runtime.cli.site_data import site_data
 )
 @site_data
 @plugins
-def predict(run: Path, inputs: Path, to: Path, ids: tuple[str, ...]) -> None:
+def predict(
+    run: Path,
+    inputs: Path,
+    to: Path,
+    ids: tuple[str, ...],
+    descriptions: Descriptions | None,
+) -> None:
     """Run a trained model on new examples.
 
     INPUTS is an image directory or a table, matching the training data and preprocessed
@@ -57,7 +63,8 @@ def predict(run: Path, inputs: Path, to: Path, ids: tuple[str, ...]) -> None:
     from diamond.runtime.inference.predict import predict_examples
 
     prediction_files.check_destination(to, inputs, ids)
-    arrays = predict_examples(run, inputs, ids=ids, log=print_note)
+    own = descriptions(0) if descriptions else None
+    arrays = predict_examples(run, inputs, ids=ids, log=print_note, description=own)
     flat = prediction_files.flatten_predictions(arrays)
     prediction_files.write_predictions(to, flat)
     names = [x for x in ("classes", "probabilities", "predictions") if x in arrays]

@@ -50,6 +50,7 @@ def replay(run: Path, engine: str) -> None:
     """
     from diamond.dsl.load import load_stored
     from diamond.dsl.vocabulary.members import count_member_devices
+    from diamond.runtime.assembly.session import open_session
     from diamond.runtime.console.progress_bar import open_progress
     from diamond.runtime.devices import prepare_devices
     from diamond.runtime.islands.job import Job
@@ -61,7 +62,6 @@ def replay(run: Path, engine: str) -> None:
     )
     from diamond.runtime.islands.roles import compile_member
     from diamond.runtime.storage.run_layout import RunDirectory
-    from diamond.runtime.training.session import open_session
 
     events = select_last_launch(read_events(RunDirectory(run)))
     # The first event records the scheme's text and the directory of its data.

@@ -18,7 +18,7 @@ from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
-from diamond.runtime.cli.site_data import site_data
+from diamond.runtime.cli.site_data import Descriptions, site_data
 from diamond.runtime.failures import SetupError
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.storage.visibility import is_listed
@@ -68,6 +68,7 @@ def run(
     num_devices: int | None,
     overrides: tuple[str, ...],
     policy_file: str | None,
+    descriptions: Descriptions | None,
     output_format: str,
     overlap: bool | None,
     resize: bool,
@@ -121,6 +122,8 @@ def run(
         peers = process.join(f"{scheme.name} in {real_dir.name}", heartbeat)
 
         with freeze_imports():
+            from diamond.runtime.assembly.run import run_session
+            from diamond.runtime.assembly.session import open_session
             from diamond.runtime.buckets.data_cache import open_root
             from diamond.runtime.console.progress import NoProgress
             from diamond.runtime.console.progress_bar import open_progress
@@ -130,8 +133,6 @@ def run(
             )
             from diamond.runtime.processes.peers import fail_together
             from diamond.runtime.training.period_log import read_wire_bytes
-            from diamond.runtime.training.run import run_session
-            from diamond.runtime.training.session import open_session
 
         # Every process writes heartbeats, but only rank 0 shows a progress bar.
         heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
@@ -148,6 +149,7 @@ def run(
                 note=heartbeat.note,
                 run_dir=run_dir,
                 policies=[*policies.values()],
+                descriptions=descriptions,
             )
             log = open_tensorboard(run_dir / "tensorboard") if tensorboard else None
             result = run_session(

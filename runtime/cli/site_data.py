@@ -1,19 +1,24 @@
-"""The option `--site-data`, which holds for all tables that its command opens."""
+"""The option `--site-data`, which a command gets as the argument `descriptions`."""
 
 import functools
+from collections.abc import Callable
 
 import click
 
 from diamond.dsl.vocabulary.roles import SITE
 from diamond.dsl.vocabulary.site_data import SiteData
 
+# Returns a site's description, given the site's index.
+Descriptions = Callable[[int], SiteData]
 
-def _activate(context: click.Context, _: click.Parameter, file: str | None) -> None:
+
+def _load(
+    context: click.Context, _: click.Parameter, file: str | None
+) -> Descriptions | None:
     if file is None:
-        return
+        return None
     from diamond.dsl.check.site_data import read_site_data
     from diamond.dsl.syntax.source_file import read_source
-    from diamond.runtime.data.site_data import activate
 
     @functools.cache
     def load(path: str) -> SiteData:
@@ -25,15 +30,15 @@ def _activate(context: click.Context, _: click.Parameter, file: str | None) -> N
             "commands take one site's"
         )
     load(file.replace(SITE, "0"))  # A mistake shows before anything else is done.
-    context.with_resource(activate(lambda site: load(file.replace(SITE, str(site)))))
+    return lambda site: load(file.replace(SITE, str(site)))
 
 
 site_data = click.option(
     "--site-data",
+    "descriptions",
     type=click.Path(),
     metavar="FILE",
-    callback=_activate,
-    expose_value=False,
+    callback=_load,
     help="A site's description of its own table: files, column names, codes and units. "
     f"It is never sent. For `run`, {SITE} stands for each site's number.",
 )

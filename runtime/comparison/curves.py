@@ -27,14 +27,14 @@ from diamond.dsl.vocabulary import (
     Ternary,
 )
 from diamond.dsl.vocabulary.redundancy import Redundancy
+from diamond.runtime.assembly import preflight
+from diamond.runtime.assembly.loading import load_data
 from diamond.runtime.data import LocalDataset
-from diamond.runtime.data.dataset import no_log
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.tasks.metrics import list_metrics
-from diamond.runtime.training import preflight
 from diamond.runtime.training.engine import iter_steps
-from diamond.runtime.training.loading import load_data
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.stack import open_engine
 from diamond.runtime.training.trial import Outcome, share_program
@@ -141,7 +141,7 @@ def reseed(session: Session, seed: int, root: Path) -> Session:
     if seed == session.scheme.train.seed:
         return session
     scheme = replace(session.scheme, train=replace(session.scheme.train, seed=seed))
-    data, _ = load_data(scheme, root, None, session.peers, no_log)
+    data, _ = load_data(scheme, ReadOptions(root), None, session.peers)
     if has_seeded_exchanges(scheme):
         return replace(session, scheme=scheme, data=data)
     return share_program(session, scheme=scheme, data=data)

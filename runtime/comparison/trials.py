@@ -17,6 +17,7 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimates import add_work
 from diamond.dsl.vocabulary import AllReduce, NoCompression, Replicas, Scheme, Zero
 from diamond.dsl.vocabulary.phases import list_phases
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.comparison.curves import (
     SPACING,
     Point,
@@ -31,7 +32,7 @@ from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.devices import keep_precision
 from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import Session
 from diamond.runtime.training.trial import run_trial
 
 PROGRESS_SECONDS = 10

@@ -3,6 +3,5 @@
 from diamond.runtime.data.array_dataset import LocalDataset as LocalDataset
 from diamond.runtime.data.dataset import Batch as Batch
 from diamond.runtime.data.dataset import Dataset as Dataset
-from diamond.runtime.data.open import open_data as open_data
 from diamond.runtime.data.prefetch import Prefetcher as Prefetcher
 from diamond.runtime.failures import DataError as DataError

@@ -5,6 +5,7 @@ multi-process run, the dataset is wrapped in a `LocalDataset` so that each proce
 only the rows that feed its devices. Both implement the `Dataset` protocol.
 """
 
+import abc
 import dataclasses
 import functools
 from collections.abc import Callable, Mapping
@@ -145,10 +146,9 @@ class LocalDataset:
         rows: Slice of each global batch that this process reads.
 
     Example:
-        >>> from pathlib import Path
         >>> from diamond.dsl.vocabulary import Digits
-        >>> from diamond.runtime.data import open_data
-        >>> local = LocalDataset(open_data(Digits(batch=8), Path(".")), slice(4, 8))
+        >>> from diamond.runtime.data.digits import open_digits
+        >>> local = LocalDataset(open_digits(Digits(batch=8), seed=0), slice(4, 8))
         >>> len(local.batch_at(0)["y"]), local.example_shapes()["y"].shape
         (4, (8,))
     """
@@ -182,3 +182,21 @@ class LocalDataset:
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of the global batch, not the local slice."""
         return self.dataset.example_shapes()
+
+
+class RationedBatches(abc.ABC):
+    """A dataset that counts each batch against a budget, as a private run's does.
+
+    Reading a step's batch again costs again. A loop therefore returns the batches that
+    it has read in vain, and takes care that a stop makes it repeat few steps.
+    """
+
+    @abc.abstractmethod
+    def put_back(self, count: int) -> None:
+        """Stops counting the last `count` batches, which the caller discards unused."""
+
+
+def find_rationed(data: Dataset) -> RationedBatches | None:
+    """Returns the rationed batches behind a run's data, or None if it has none."""
+    whole = data.dataset if isinstance(data, LocalDataset) else data
+    return whole if isinstance(whole, RationedBatches) else None

@@ -26,12 +26,12 @@ from diamond.dsl.vocabulary.losses import (
     Loss,
     has_numeric_targets,
 )
-from diamond.dsl.vocabulary.models import Model
 from diamond.dsl.vocabulary.plugins import PluginLoss
-from diamond.runtime.data import format_1
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
-from diamond.runtime.data.dataset import Fingerprint, LogFn, no_log
+from diamond.runtime.data.dataset import Fingerprint, LogFn
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import (
     MAX_EAGER_BYTES,
     compute_legacy_digest,
@@ -49,7 +49,6 @@ SCAN_ROWS = 4096
 # Inputs of a larger magnitude look unnormalized, so their range is logged.
 MAX_NORMALIZED_VALUE = 10
 BOOLEAN_INPUTS = "boolean_inputs"  # Key in a run's preprocessing.
-DEFAULT_LOSS = CrossEntropy()
 READ_ERRORS = (
     OSError,
     ValueError,
@@ -76,28 +75,11 @@ class NamedArray(NamedTuple):
     digest: str
 
 
-def open_arrays(
-    config: Arrays,
-    root: Path,
-    seed: int,
-    loss: Loss = DEFAULT_LOSS,
-    log: LogFn = no_log,
-    model: Model | None = None,
-    is_private: bool = False,
-) -> ArrayDataset:
+def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
     """Opens two arrays of an `.npz` archive, or a pair of `.npy` files.
 
     Batches are cast to int32 or float32. Under a cross-entropy loss, targets count as
     classes if they are non-negative and integer-valued, or one-hot.
-
-    Args:
-        config: File names, batch size and held-out split.
-        root: Directory that the file names are relative to.
-        seed: Shuffling seed.
-        loss: Training loss, which determines whether targets are classes.
-        log: Receives the range of the inputs if they look unnormalized.
-        model: Determines what `labels` and `attention_mask` mean.
-        is_private: Whether to refuse `labels` whose meaning a single row could change.
 
     Raises:
         DataError: If a file or key is missing, an array is not numeric, the shapes
@@ -106,11 +88,12 @@ def open_arrays(
     """
     if finding := next(check_data_paths(config), None):
         raise DataError(f"{finding.message}: {finding.help}")
+    root, loss, log = options.root, options.loss, options.log
 
     def prepare(file: str, x: NamedArray, y: NamedArray, mask: Any = None) -> Any:
         _check_arrays(file, x, y)
         name = Path(config.targets).name.removesuffix(".npy")
-        rows = align_tokens(x.rows, y.rows, mask, name, model, loss, log, is_private)
+        rows = align_tokens(x.rows, y.rows, mask, name, options)
         return x._replace(rows=rows[0]), y._replace(rows=rows[1])
 
     if Path(config.file).suffix == ".npy":
@@ -151,9 +134,9 @@ def open_arrays(
     fingerprint = _make_fingerprint(array_per_file, root)
     # As integers, booleans would mean something else to a model: `~1` is true.
     dtypes = {}
-    if inputs.rows.dtype == bool and format_1.is_active():
-        format_1.warn(log, f"the booleans of {inputs.name} are integers")
-        fingerprint = replace(fingerprint, preprocessing=format_1.MARKER)
+    if inputs.rows.dtype == bool and options.rules.widens_integers:
+        old_formats.warn(log, f"the booleans of {inputs.name} are integers")
+        fingerprint = replace(fingerprint, preprocessing=old_formats.FORMAT_1_MARKER)
     elif inputs.rows.dtype == bool:
         dtypes["x"] = np.dtype(bool)
         fingerprint = replace(fingerprint, preprocessing={BOOLEAN_INPUTS: True})
@@ -162,7 +145,7 @@ def open_arrays(
         train_rows,
         held_out_rows,
         config.batch,
-        seed,
+        options.seed,
         _count_classes(config.file, loss, inputs.rows, targets.rows),
         fingerprint,
         dtypes,

@@ -21,8 +21,9 @@ from diamond.dsl.vocabulary.imported import MAX_FILE_BYTES
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.chat_template import FILES, FOR_TOOLS, PLAIN, TEMPLATE
 from diamond.runtime.data.chat_tokens import ChatEncoder, ChatTokens
-from diamond.runtime.data.dataset import CONTENTS_KEY, Fingerprint, LogFn
+from diamond.runtime.data.dataset import CONTENTS_KEY, Fingerprint
 from diamond.runtime.data.imported import find_folder
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import find_file, find_files, make_cache_key
 from diamond.runtime.data.sampling import Integers, make_permutation, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
@@ -96,17 +97,17 @@ def read_model_files(
     return files
 
 
-def open_chats(
-    config: Chats, root: Path, seed: int, model: Any, base: str | None, log: LogFn
-) -> ChatDataset:
-    """Opens conversations for a model from the folder `base`, or raises `DataError`."""
+def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
+    """Opens conversations with the model's template, or raises `DataError`."""
+    root, model, log = options.root, options.model, options.log
     context = config.context or min(_CHAT_CONTEXT, getattr(model, "context", 2**31))
     if folder := find_folder(model, root):
         folder.check_source("chats")
         if config.context not in (None, context := folder.length):
             advice = f"import it again with `--length {config.context}`"
             raise DataError(f"{folder.path} takes {context} tokens: {advice}")
-    encoder = ChatEncoder(read_model_files(config, root, model, base), context)
+    model_files = read_model_files(config, root, model, options.pretrained)
+    encoder = ChatEncoder(model_files, context)
     paths_to_train = find_files(root, config.files, skips_hidden=True)
     if isinstance(config.held_out, str):
         others = find_files(root, config.held_out, skips_hidden=True)
@@ -130,10 +131,10 @@ def open_chats(
             f"warning: {num_seen:,} of {len(held_out):,} held-out conversations are "
             "also trained on, so the held-out loss is too low: remove the duplicates"
         )
-    # Learned positions would not start anew with each conversation.
-    packs = (
-        config.pack and isinstance(model, Transformer) and model.positions != "learned"
-    )
+    # Learned positions would not start anew with each conversation. Under `privacy`, no
+    # conversation may decide which rows the others are in.
+    packs = config.pack and not options.is_private
+    packs = packs and isinstance(model, Transformer) and model.positions != "learned"
     rows = _pack(source, train, context * packs)
     if len(rows) < config.batch:  # Apart, they may still fill a batch.
         rows = _pack(source, train, 0)
@@ -153,7 +154,7 @@ def open_chats(
         np.arange(num_rows),
         np.arange(num_rows, len(rows)),
         config.batch,
-        seed,
+        options.seed,
         encoder.tokenizer.get_vocab_size(),
         Fingerprint({CONTENTS_KEY: digest}, preprocessing={"chats": encoder.digest}),
         separator=SEPARATOR if packs else None,
@@ -163,7 +164,7 @@ def open_chats(
 
 def _pack(source: ChatTokens, chats: Integers, size: int) -> list[Any]:
     """Fills each row with the longest conversations that fit, and with one at least."""
-    if not size:  # Under `privacy`, no conversation's length may move the others.
+    if not size:  # The rows then keep the order of the conversations.
         return [(source, chat) for chat in chats.astype(np.int32)[:, None]]
     rows, chats = [], chats[make_permutation(0, 1, len(chats))]
     for part in np.split(chats, range(NUM_CANDIDATES, len(chats), NUM_CANDIDATES)):

@@ -46,6 +46,11 @@ def no_log(text: str) -> None:
     """Discards a message. This is the default `LogFn`."""
 
 
+def gather_locally(function: Callable[[], Any]) -> list[Any]:
+    """Implements `GatherResults` for a single process."""
+    return [function()]
+
+
 def pass_warnings(log: LogFn) -> LogFn:
     """Returns a `LogFn` that hands only warnings to `log`."""
     return lambda text: log(text) if text.startswith("warning: ") else None
@@ -70,6 +75,11 @@ def format_classes(names: Sequence[object]) -> str:
         'class 0 is `cat`, 1 is `dog`'
     """
     return "class " + format_numbering(names, "is", MAX_LISTED_CLASSES)
+
+
+def format_value(value: str | float | bool) -> str:
+    """Writes a value as a table would: `2`, and not `2.0`."""
+    return value if isinstance(value, str) else str(value).lower().removesuffix(".0")
 
 
 def fold_name(name: str) -> str:

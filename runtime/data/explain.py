@@ -13,8 +13,8 @@ from diamond.dsl.diagnostics.wording import format_table, join_words, shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.roles import list_shared_columns
 from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.dataset import format_value
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.table.values import format_value
 
 MAX_LISTED_CLASSES = 4  # per row of `describe_sites`
 MAX_LISTED_COLUMNS = 8  # per row of `describe_reading`

@@ -8,8 +8,9 @@ from pathlib import Path
 from PIL import Image
 
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.runtime.data import format_1
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.dataset import LogFn, fold_name, no_log
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.paths import find_files, is_hidden
 from diamond.runtime.failures import DataError
 
@@ -23,7 +24,9 @@ HELD_OUT_SPLIT = re.compile(
 )
 
 
-def list_images(root: Path, name: str, log: LogFn) -> tuple[list[Path], list[str]]:
+def list_images(
+    root: Path, name: str, log: LogFn, rules: Rules = CURRENT
+) -> tuple[list[Path], list[str]]:
     """Returns the sorted images in the subdirectories of `name`, and their classes.
 
     Raises:
@@ -31,13 +34,13 @@ def list_images(root: Path, name: str, log: LogFn) -> tuple[list[Path], list[str
     """
     directory = root / name
     found = find_files(root, f"{glob.escape(name)}/*/**/*")
-    paths = select_images(found, directory, log)
+    paths = select_images(found, directory, log, rules)
     if not paths:
         raise DataError(
             f"{directory} has no images: expected one subdirectory per class"
         )
     if loose := select_images(
-        sorted(filter(Path.is_file, directory.iterdir())), directory
+        sorted(filter(Path.is_file, directory.iterdir())), directory, rules=rules
     ):
         log(
             f"skipping {format_count(len(loose), 'image')} outside the directories of "
@@ -49,9 +52,9 @@ def list_images(root: Path, name: str, log: LogFn) -> tuple[list[Path], list[str
     try:
         _refuse_splits(name, names, is_nested=all(len(part) > 2 for part in parts))
     except DataError:
-        if not format_1.is_active():
+        if not rules.reads_raw_images:
             raise
-        format_1.warn(log, f"the splits in `{name}` count as classes")
+        old_formats.warn(log, f"the splits in `{name}` count as classes")
     if len(names) == 1:
         log(
             f"all images of `{name}` have one class, `{names[0]}`: each of its "
@@ -88,7 +91,7 @@ def _refuse_splits(directory: str, names: Sequence[str], *, is_nested: bool) -> 
 
 
 def select_images(
-    paths: Sequence[Path], directory: Path, log: LogFn = no_log
+    paths: Sequence[Path], directory: Path, log: LogFn = no_log, rules: Rules = CURRENT
 ) -> list[Path]:
     """Keeps the non-hidden paths under `directory` that have an image extension.
 
@@ -101,7 +104,7 @@ def select_images(
     # later instead of being silently skipped.
     formats = Image.registered_extensions()
     suffixes = {ext for ext, name in formats.items() if name not in UNREADABLE_FORMATS}
-    hides = format_1.is_hidden if format_1.is_active() else is_hidden
+    hides = old_formats.is_hidden if rules.reads_raw_images else is_hidden
     visible = [p for p in paths if not any(map(hides, p.relative_to(directory).parts))]
     if skipped := [path for path in visible if path.suffix.lower() not in suffixes]:
         log(

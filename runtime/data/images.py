@@ -22,7 +22,8 @@ from PIL import Image
 
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.vocabulary.data import Augmentation, Flip, Images
-from diamond.runtime.data import format_1
+from diamond.dsl.vocabulary.partition import Files
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import (
@@ -30,12 +31,10 @@ from diamond.runtime.data.dataset import (
     CONTENTS_KEY,
     Batch,
     Fingerprint,
-    LogFn,
     format_classes,
-    no_log,
 )
 from diamond.runtime.data.image_folders import list_images
-from diamond.runtime.data.imported import Framing, choose_framing, find_folder
+from diamond.runtime.data.options import Framing, ReadOptions
 from diamond.runtime.data.paths import (
     CACHE_DIR,
     MAX_EAGER_BYTES,
@@ -98,23 +97,8 @@ class ImageDataset(ArrayDataset):
         return {"x": normalize_pixels(x), "y": y}
 
 
-def open_images(
-    config: Images,
-    root: Path,
-    seed: int,
-    log: LogFn = no_log,
-    model: object = None,
-    is_private: bool = False,
-) -> ImageDataset:
+def open_images(config: Images, options: ReadOptions) -> ImageDataset:
     """Opens a directory of images, decoding them if they are not cached yet.
-
-    Args:
-        config: Directory, image size, augmentations, batch size and held-out data.
-        root: Base directory for `config.files` and for the cache.
-        seed: Seed for shuffling and augmentation.
-        log: Receives the class names and notices about decoding and upscaling.
-        model: If it is imported, it decides size, channels and crop.
-        is_private: Whether to refuse images whose depth a single one would decide.
 
     Returns:
         A dataset with `x` of shape `[batch, height, width, channels]` and labels `y`
@@ -124,10 +108,11 @@ def open_images(
         DataError: If there are no images, one is unreadable, or the subdirectories are
             not classes.
     """
-    framing = choose_framing(config, find_folder(model, root))
-    paths, class_of_image = list_images(root, config.files, log)
+    root, log, rules = options.root, options.log, options.rules
+    framing = options.framing or Framing(tuple(config.size))
+    paths, class_of_image = list_images(root, config.files, log, rules)
     if isinstance(config.held_out, str):
-        more_paths, more_classes = list_images(root, config.held_out, log)
+        more_paths, more_classes = list_images(root, config.held_out, log, rules)
         _check_held_out(config, paths, class_of_image, more_paths, more_classes)
         rows = np.arange(len(paths) + len(more_paths))
         train_rows, held_out_rows = np.split(rows, [len(paths)])
@@ -135,13 +120,13 @@ def open_images(
     else:
         train_rows, held_out_rows = split_held_out(len(paths), config.held_out)
     class_names, labels = np.unique(class_of_image, return_inverse=True)
-    log(format_classes(class_names.tolist()))
+    if options.partition != Files():  # Only all such sites together number the classes.
+        log(format_classes(class_names.tolist()))
     if len(untrained := np.setdiff1d(labels, labels[train_rows])):
         log(f"all images of the class `{class_names[untrained[0]]}` are held out")
-    height, width = framing.size
-    dtype = _probe_images(paths, (height, width), log, is_private)
-    pixels = _decode_cached(paths, framing, dtype, root, log)
-    marker = format_1.MARKER if format_1.is_active() else {}
+    dtype = _probe_images(paths, framing, options)
+    pixels = _decode_cached(paths, framing, dtype, options)
+    marker = old_formats.FORMAT_1_MARKER if rules.reads_raw_images else {}
     file_names = [path.name for path in paths]
     digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
     lazy_files = {}
@@ -155,7 +140,7 @@ def open_images(
         train_rows,
         held_out_rows,
         config.batch,
-        seed,
+        options.seed,
         len(class_names),
         Fingerprint(
             {CONTENTS_KEY: digest.hexdigest()},
@@ -188,19 +173,19 @@ def _check_held_out(
 
 
 def _probe_images(
-    paths: Sequence[Path], size: tuple[int, int], log: LogFn, is_private: bool
+    paths: Sequence[Path], framing: Framing, options: ReadOptions
 ) -> np.dtype[Any]:
     """Inspects a sample, notes upscaling, and returns the cache's dtype."""
-    new_height, new_width = size
+    new_height, new_width = framing.size
     deep, notices = [], []
-    sample, is_format_1 = paths[:: len(paths) // MAX_PROBES + 1], format_1.is_active()
-    if is_format_1:
-        format_1.warn_of_pixels(sample, log)
+    sample = paths[:: len(paths) // MAX_PROBES + 1]
+    if is_raw := options.rules.reads_raw_images:
+        old_formats.warn_of_pixels(sample, options.log)
     for path in sample:
         try:
             with Image.open(path) as image:
                 width, height = image.size
-                if not is_format_1 and find_white(image, path) != MAX_8_BITS:
+                if not is_raw and find_white(image, path) != MAX_8_BITS:
                     deep.append(path)
         except READ_ERRORS:
             continue  # reported when the image is decoded
@@ -210,9 +195,9 @@ def _probe_images(
                 f"{path.name} has {height} x {width} pixels"
             )
     if notices:
-        log(notices[0])
+        options.log(notices[0])
     # Without that image, any deep ones outside the sample would lose their shades.
-    if is_private and len(deep) == 1 and len(sample) < len(paths):
+    if options.is_private and len(deep) == 1 and len(sample) < len(paths):
         raise DataError(
             f"{deep[0]} alone of a sample has more than 8 bits, so it would decide the "
             "depth of all images, which `privacy` cannot hide: save all in one depth"
@@ -222,16 +207,13 @@ def _probe_images(
 
 
 def _decode_cached(
-    paths: Sequence[Path],
-    framing: Framing,
-    dtype: np.dtype[Any],
-    root: Path,
-    log: LogFn,
+    paths: Sequence[Path], framing: Framing, dtype: np.dtype[Any], options: ReadOptions
 ) -> Pixels | BlockRows:
     """Decodes uncached images and returns all, `[images, height, width, channels]`."""
     # Touching any image changes the key, so a stale cache file is never reused.
     file_versions = [(str(path), *stat_file(path)) for path in paths]
-    version = 1 if format_1.is_active() else DECODER_VERSION
+    root = options.root
+    version = 1 if options.rules.reads_raw_images else DECODER_VERSION
     form = framing.size if framing == Framing(framing.size) else framing
     key = make_cache_key(repr((version, form, file_versions)).encode())
     path = root / CACHE_DIR / f"{key}.npy"
@@ -243,7 +225,7 @@ def _decode_cached(
             descriptor = files.open_regular(path.parent, path.name, flags)
             with os.fdopen(descriptor, "r+b") as file:
                 files.try_flock(descriptor)  # outlasts the claim of a stopped process
-                _append_missing_images(file, paths, framing, dtype, log)
+                _append_missing_images(file, paths, framing, dtype, options)
     array = np.lib.format.open_memmap(path, mode="r")
     # The memory map is not kept: truncating a mapped file would kill the process.
     is_large = array.nbytes > MAX_EAGER_BYTES
@@ -255,7 +237,7 @@ def _append_missing_images(
     paths: Sequence[Path],
     framing: Framing,
     dtype: np.dtype[Any],
-    log: LogFn,
+    options: ReadOptions,
 ) -> None:
     """Completes an empty or partially written `.npy` file of decoded images."""
     shape = (len(paths), *framing.size, framing.channels)
@@ -271,8 +253,9 @@ def _append_missing_images(
         file.write(header.getvalue())
     file.seek(header_bytes + num_written * image_bytes)
     if num_written < len(paths):
-        log(f"decoding {len(paths) - num_written:,} images (first run only)")
-    decode = format_1.decode_image if format_1.is_active() else decode_image
+        options.log(f"decoding {len(paths) - num_written:,} images (first run only)")
+    is_raw = options.rules.reads_raw_images
+    decode = old_formats.decode_image if is_raw else decode_image
     with ThreadPoolExecutor() as pool:
         for start in range(num_written, len(paths), DECODE_BATCH_SIZE):
             batch = paths[start : start + DECODE_BATCH_SIZE]

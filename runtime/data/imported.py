@@ -4,11 +4,13 @@ import functools
 import hashlib
 import os
 from collections.abc import Container, Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from diamond.dsl.check.imported import find_import_problem
-from diamond.dsl.vocabulary import Images, Policy, imported
+from diamond.dsl.vocabulary import Images, Policy, Text, imported
+from diamond.runtime.data.options import Framing, ReadOptions
 from diamond.runtime.data.paths import find_file
 from diamond.runtime.failures import DataError, as_data_error
 from diamond.runtime.storage.files import read_regular
@@ -17,16 +19,6 @@ from diamond.runtime.storage.untrusted_json import check_type, parse_json
 Listing = Mapping[str, tuple[int, str]]  # each file's size and SHA-256
 _FILTERS = ("nearest", "box", "bilinear", "hamming", "bicubic", "lanczos")
 _SIDES = range(1, 8192 + 1)
-
-
-class Framing(NamedTuple):
-    """How an image of any size becomes a model's input."""
-
-    size: tuple[int, ...]  # height and width, cut from the centre
-    resize: tuple[int, ...] | int | None = None  # before that, or the shorter side
-    interpolation: str = "bilinear"
-    channels: int = 3
-    rounds_down: bool = False  # the margin, as transformers does; timm rounds to even
 
 
 class ModelFolder(NamedTuple):
@@ -123,6 +115,24 @@ def choose_framing(config: Images, folder: ModelFolder | None) -> Framing:
         advice = "remove `size`, or import the model again with `--size`"
         raise DataError(f"{folder.path} takes {[*size]} pixels: {advice}")
     return folder.framing
+
+
+def fit_to_model(config: Any, options: ReadOptions) -> tuple[Any, ReadOptions]:
+    """Gives text or images the tokenizer, length and framing of an imported model.
+
+    Raises:
+        DataError: If the model takes another kind of data.
+    """
+    is_fitted = isinstance(config, Text | Images)
+    folder = find_folder(options.model, options.root) if is_fitted else None
+    if folder and isinstance(config, Images):
+        options = replace(options, framing=choose_framing(config, folder))
+    elif folder:
+        folder.check_source("text")
+        own = str(folder.path.relative_to(options.root) / "tokenizer.json")
+        context = config.context or folder.length
+        config = replace(config, tokenizer=config.tokenizer or own, context=context)
+    return config, options
 
 
 def list_model_files(root: Path, folder: str = ".") -> Listing:

@@ -9,8 +9,7 @@ tables.
 import fnmatch
 import hashlib
 import math
-from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -35,20 +34,20 @@ from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.data import format_1
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.arrays import is_one_hot
 from diamond.runtime.data.dataset import EXAMPLE_WEIGHT, Dataset, concat_batches, no_log
 from diamond.runtime.data.imported import check_pinned, list_model_files
 from diamond.runtime.data.open import explain_missing_library
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import find_file, find_files, is_hidden
+from diamond.runtime.data.row_tally import ReadRow, RowTally
 from diamond.runtime.data.sampling import Integers, make_fast_permutation
 from diamond.runtime.data.site_summaries import shares_class_counts
 from diamond.runtime.data.sites import read_classes
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
-ReadRow = Callable[[int], Hashable]  # Gives equal values for equal rows.
 # Batches of a streamed table whose weights stand for those of all its training rows.
 NUM_SAMPLED_BATCHES = 100
 # The sets of rows that every site has, with a way out if one is too small.
@@ -58,40 +57,6 @@ ADVICE = {
     HELD_OUT: "raise `held_out`, or set it to 0",
     UPDATE: "remove repeated rows, or exchange less often",
 }
-
-
-class RowTally:
-    """Counts the distinct rows of several sets, reading no more rows than it must.
-
-    Example:
-        >>> tally = RowTally(2, read_row="aabc".__getitem__)
-        >>> tally.add("first", [0, 1]), tally.add("last", [2, 3])
-        (None, None)
-        >>> tally.list_small()
-        ['first']
-    """
-
-    def __init__(self, min_rows: int, read_row: ReadRow) -> None:
-        self._min_rows, self._read_row = min_rows, read_row
-        self._seen: dict[Hashable, set[Hashable]] = defaultdict(set)
-
-    def add(self, name: Hashable, rows: Iterable[Any]) -> None:
-        """Adds row indices to a set, which exists from now on even if it is empty."""
-        seen = self._seen[name]
-        for row in rows:
-            if len(seen) >= self._min_rows:
-                break
-            seen.add(self._read_row(row))
-
-    def add_departures(self, rows: Integers, x: np.ndarray, usual: np.ndarray) -> None:
-        """Adds to a set for each column of `x` the rows without its `usual` value."""
-        departs = (x != usual) & ~(np.isnan(x) & np.isnan(usual))
-        for column in np.flatnonzero(departs.any(axis=0)):
-            self.add(int(column), rows[departs[:, column]])
-
-    def list_small(self) -> list[Any]:
-        """Returns the names of the sets with too few distinct rows."""
-        return [name for name, seen in self._seen.items() if len(seen) < self._min_rows]
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +166,7 @@ class DataLimits:
                     "in the scheme, also as `inputs`, or list more in the policy"
                 )
 
-    def check_sources(self, config: Data) -> None:
+    def check_sources(self, config: Data, options: ReadOptions) -> None:
         """Checks the files and the names of arrays, for data that is not a table."""
         paths: list[Path] = []
         for setting, name in get_path_arguments(config).items():
@@ -211,9 +176,9 @@ class DataLimits:
             if isinstance(config, Images):
                 with explain_missing_library("images", "Pillow"):
                     from diamond.runtime.data.image_folders import list_images
-                paths += list_images(self.root, name, no_log)[0]
+                paths += list_images(self.root, name, no_log, options.rules)[0]
             elif isinstance(config, Text | Chats) and setting in ("files", "held_out"):
-                skips_hidden = not format_1.is_active()
+                skips_hidden = not options.rules.reads_raw_text
                 paths += find_files(self.root, name, skips_hidden=skips_hidden)
             else:
                 is_tokenizer = setting == "tokenizer"

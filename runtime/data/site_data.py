@@ -1,31 +1,21 @@
 """Brings a site's description of its data to the reader of tables.
 
-A command activates the description, which thus passes by the scheme, the plan and all
-else that is stored or sent. `table/translation.py` converts the values.
+The description is merged into the table's settings only when the files are read, so it
+is in neither the scheme nor anything else that is stored or sent.
+`table/translation.py` converts the values.
 """
 
-import contextlib
-import contextvars
 import dataclasses
 import hashlib
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.site_data import SiteColumn, SiteData
-from diamond.runtime.data.dataset import CONTENTS_KEY
-from diamond.runtime.data.table.values import format_value, select_names
+from diamond.runtime.data.dataset import CONTENTS_KEY, format_value
+from diamond.runtime.data.table.values import select_names
 from diamond.runtime.failures import DataError
-
-T = TypeVar("T")
-FindDescription = Callable[[int], SiteData]  # by the index of a site
-NEEDS_SITE_TABLES = (
-    "--site-data is not built yet for other data than a table with "
-    "`partition = files`: omit it, or change the scheme"
-)
-_FIND = contextvars.ContextVar[FindDescription | None]("site_data", default=None)
 
 
 @record
@@ -41,32 +31,14 @@ class DescribedTable(Table):
     digest: tuple[str, str] = ("", "")
 
 
-@contextlib.contextmanager
-def activate(find: FindDescription) -> Iterator[None]:
-    """Applies descriptions to the tables that this thread opens."""
-    token = _FIND.set(find)
-    try:
-        yield
-    finally:
-        _FIND.reset(token)
-
-
-def is_active() -> bool:
-    """Returns whether this thread has descriptions."""
-    return _FIND.get() is not None
-
-
-def apply_description(config: T, site: int = 0) -> T | DescribedTable:
-    """Returns the settings of data as a site describes them, if it does.
+def apply_description(
+    config: Table, description: SiteData, site: int = 0
+) -> DescribedTable:
+    """Returns the settings of a table as a site describes them.
 
     Raises:
-        DataError: If the description does not apply to such data.
+        DataError: If the description does not fit the settings.
     """
-    if (find := _FIND.get()) is None:
-        return config
-    if not isinstance(config, Table):
-        raise DataError(NEEDS_SITE_TABLES)
-    description = find(site)
     if description.held_out and not isinstance(config.held_out, str):
         raise DataError(
             "the description has files for `held_out`, but the scheme holds out a "
@@ -108,16 +80,10 @@ def get_digests(config: Table) -> dict[str, str]:
     return dict([config.digest]) if isinstance(config, DescribedTable) else {}
 
 
-@contextlib.contextmanager
-def name_own_columns(site: int = 0) -> Iterator[None]:
-    """Adds the site's own name to each of the study's columns in an error."""
-    try:
-        yield
-    except DataError as error:
-        find, text = _FIND.get(), str(error)
-        for column in find(site).columns if find else ():
-            name, own = f"`{column.name}`", f"`{column.own_name}`"
-            if own not in text:
-                text = text.replace(name, f"{name} (here {own})", 1)
-        error.args = (text,)
-        raise
+def name_own_columns(error: str, description: SiteData) -> str:
+    """Adds the site's own name to each of the study's columns in an error's text."""
+    for column in description.columns:
+        name, own = f"`{column.name}`", f"`{column.own_name}`"
+        if own not in error:
+            error = error.replace(name, f"{name} (here {own})", 1)
+    return error

@@ -15,15 +15,19 @@ import numpy as np
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import Arrays, Scheme
+from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.roles import has_private_files
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     CONTENTS_KEY,
+    Dataset,
     Fingerprint,
     LogFn,
     fold_name,
     format_classes,
 )
+from diamond.runtime.data.partition import split_batch, to_rows
+from diamond.runtime.data.source import OpenSite, ScanFormat
 from diamond.runtime.data.user_arrays import read_forms
 from diamond.runtime.failures import DataError
 
@@ -41,8 +45,9 @@ def has_scans(scheme: Scheme) -> bool:
     return has_private_files(scheme) and not isinstance(scheme.data, Arrays)
 
 
-def scan_encoding(data: ArrayDataset) -> list[Any]:
+def scan_encoding(examples: Dataset) -> list[Any]:
     """Returns the scan of a site's examples."""
+    data = to_rows(examples)
     saved = data.fingerprint.preprocessing
     columns = {name: form.columns for name, form in read_forms(saved).items()}
     tokenizer = saved.get("chats") or json.loads(saved.get("tokenizer", "null"))
@@ -58,29 +63,47 @@ def check_encoding(scan: Any) -> None:
     raise ValueError("expected three digests and the names of classes")
 
 
-def compare_encodings(scan: Any, others: Mapping[int, Any]) -> str | None:
-    """Returns why a site cannot train with the others, as a phrase, or None."""
-    for site, (digests, names) in others.items():
-        for own, other, phrase in zip(scan[0], digests, _DIFFERENCES, strict=True):
-            if own != other:
-                return phrase.format(site)
-        spellings = {fold_name(name): name for name in {*names} - {*scan[1]}}
-        for name in sorted({*scan[1]} - {*names}):
-            if other := spellings.get(fold_name(name)):
-                return (
-                    f"has the class {name!a}, which site {site} spells {other!a}: "
-                    "give their directories the same name"
-                )
+def compare_encodings(scan: Any, other_scan: Any, site: int) -> str | None:
+    """Returns why a site cannot train with another `site`, as a phrase, or None."""
+    (own_digests, own_names), (digests, names) = scan, other_scan
+    for own, other, phrase in zip(own_digests, digests, _DIFFERENCES, strict=True):
+        if own != other:
+            return phrase.format(site)
+    spellings = {fold_name(name): name for name in {*names} - {*own_names}}
+    for name in sorted({*own_names} - {*names}):
+        if other := spellings.get(fold_name(name)):
+            return (
+                f"has the class {name!a}, which site {site} spells {other!a}: give "
+                "their directories the same name"
+            )
     return None
 
 
-def adopt_encoding(
+ENCODINGS = ScanFormat(check_encoding, compare_encodings)
+
+
+def agree(
+    scheme: Scheme, sites: Mapping[int, Dataset], scans: Sequence[Any], is_whole: bool
+) -> OpenSite:
+    """Returns a function that gives a local site the classes of all. See `Source`."""
+
+    def open_site(site: int, log: LogFn) -> Dataset:
+        rows = to_rows(sites[site])
+        if isinstance(scheme.data, PluginData):  # A plugin's batch is the global one.
+            rows = replace(rows, batch_size=split_batch(rows.batch_size, len(scans)))
+        return _adopt_encoding(rows, site, scans, log) if has_scans(scheme) else rows
+
+    return open_site
+
+
+def _adopt_encoding(
     data: ArrayDataset, site: int, scans: Sequence[Any], log: LogFn
 ) -> ArrayDataset:
     """Numbers a site's classes as all sites do, or raises `DataError`."""
     own, known = scan_encoding(data), {i: x for i, x in enumerate(scans) if x}
-    if difference := compare_encodings(own, known):
-        raise DataError(f"it {difference}")
+    for other, scan in known.items():
+        if difference := compare_encodings(own, scan, other):
+            raise DataError(f"it {difference}")
     names = sorted({name for _, classes in known.values() for name in classes})
     if unknown := {*own[1]} - {*names}:
         raise DataError(

@@ -8,7 +8,7 @@ import dataclasses
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
+from typing import Any, NotRequired, TypedDict, cast
 
 import numpy as np
 
@@ -33,9 +33,6 @@ from diamond.runtime.data.sites import (
 )
 from diamond.runtime.failures import DataError
 from diamond.runtime.storage.untrusted_json import check_count, check_type
-
-if TYPE_CHECKING:
-    from diamond.runtime.data.table.stream import StreamedTable
 
 # Both bound what a site can make the others allocate.
 MAX_CLASSES, MAX_EXAMPLE_VALUES = 2**22, 2**28
@@ -240,8 +237,8 @@ def coalesce(
 def _count_site(data: Dataset) -> SiteCounts:
     if isinstance(data, ArrayDataset):
         return count_examples(data, read_classes(data))
-    # It was counted when it was opened. Importing its class would require pyarrow.
-    return cast("StreamedTable", data).counts
+    # Data that is not in memory, as a streamed table, was counted when it was opened.
+    return cast(SiteCounts, cast(Any, data).counts)
 
 
 def _number_files(digests: dict[str, str], table: Table, site: int) -> dict[str, str]:

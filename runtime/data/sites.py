@@ -79,6 +79,11 @@ class SiteDataset:
         return len(self.datasets) == len(self.counts)
 
     @property
+    def evaluates_by_site(self) -> bool:
+        """Whether each site evaluates its own examples, and the sums are combined."""
+        return not self.has_all_sites
+
+    @property
     def num_examples(self) -> int:
         """The number of examples to train on, over all sites."""
         return sum(counts.num_train for counts in self.counts)

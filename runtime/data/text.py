@@ -18,7 +18,7 @@ import jax
 import numpy as np
 
 from diamond.dsl.vocabulary.data import Text
-from diamond.runtime.data import format_1
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.corpus import Bytes, EncodedCorpus, Tokens, read_documents
 from diamond.runtime.data.dataset import (
@@ -27,8 +27,8 @@ from diamond.runtime.data.dataset import (
     Batch,
     Fingerprint,
     LogFn,
-    no_log,
 )
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import find_files, make_digest_key
 from diamond.runtime.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.deprecated import OldDatasetNames
@@ -112,35 +112,32 @@ class TextDataset(OldDatasetNames):
         return {"x": tokens[:, :-1], "y": tokens[:, 1:]}
 
 
-def open_text(
-    config: Text, root: Path, seed: int, context: int, log: LogFn = no_log
-) -> TextDataset:
+def open_text(config: Text, options: ReadOptions, context: int) -> TextDataset:
     """Loads and tokenizes a corpus and splits off the held-out text.
 
     Args:
         config: File pattern, tokenizer, batch size and held-out fraction.
-        root: Directory that file names are relative to.
-        seed: Seed for the window offsets.
+        options: Their seed decides the offsets of the windows.
         context: Tokens per window.
-        log: Receives progress messages during tokenization.
 
     Raises:
         DataError: If no file matches, a file is no text, or the corpus is too short.
 
     Example:
-        >>> data = open_text(Text(batch=2), Path("."), seed=0, context=16)
+        >>> data = open_text(Text(batch=2), ReadOptions(), context=16)
         >>> batch = data.batch_at(0)
         >>> batch["x"].shape, (batch["x"][:, 1:] == batch["y"][:, :-1]).all().item()
         ((2, 16), True)
     """
+    root, log, is_raw = options.root, options.log, options.rules.reads_raw_text
     checksums, marker = {}, {}
     paths: list[Path] = []
     if config.files is None:
         texts = [read_standard_library()]
     else:
-        if format_1.is_active():
-            paths, texts = format_1.read_corpus(root, config.files, log)
-            marker = format_1.MARKER
+        if is_raw:
+            paths, texts = old_formats.read_corpus(root, config.files, log)
+            marker = old_formats.FORMAT_1_MARKER
         else:
             paths = find_files(root, config.files, skips_hidden=True)
             needs_utf8 = config.tokenizer is not None
@@ -167,7 +164,8 @@ def open_text(
         saved = {"tokenizer": corpus.tokenizer_json, "separator": corpus.separator}
     if corpus.first_split is not None and not config.split_files:
         name = paths[corpus.first_split] if paths else "the default corpus"
-        if not _may_cut_attention(f"`{config.separator}` occurs inside {name}", log):
+        fact = f"`{config.separator}` occurs inside {name}"
+        if not _may_cut_attention(fact, is_raw, log):
             corpus = corpus._replace(separator=None)
     train_text, held_out_text = _split_text(
         corpus.tokens, context, config.held_out, unit
@@ -180,17 +178,17 @@ def open_text(
         held_out_text,
         context,
         batch_size=config.batch,
-        seed=seed,
+        seed=options.seed,
         fingerprint=fingerprint,
         num_classes=corpus.vocab_size,
         separator=corpus.separator,
     )
 
 
-def _may_cut_attention(fact: str, log: LogFn) -> bool:
+def _may_cut_attention(fact: str, is_raw: bool, log: LogFn) -> bool:
     """The model sees only tokens, so it cannot tell such a one from a file's end."""
-    if format_1.is_active():
-        format_1.warn(log, f"attention is cut where the separator {fact}")
+    if is_raw:
+        old_formats.warn(log, f"attention is cut where the separator {fact}")
         return True
     log(
         f"warning: the separator {fact}, so attention is not cut at any separator, "

@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 
 from diamond.dsl.vocabulary.imported import Imported
-from diamond.dsl.vocabulary.losses import CrossEntropy, Loss
-from diamond.dsl.vocabulary.models import Model, Transformer
+from diamond.dsl.vocabulary.losses import CrossEntropy
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.data.blocks import BlockRows
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError
 
 LABELS, MASK = "labels", "attention_mask"
@@ -19,16 +20,10 @@ IGNORE = "`loss = cross_entropy(ignore = -100)`"
 
 
 def align_tokens(
-    x: Any,
-    y: Any,
-    mask: Any,
-    name: str,
-    model: Model | None,
-    loss: Loss,
-    log: LogFn,
-    is_private: bool = False,
+    x: Any, y: Any, mask: Any, name: str, options: ReadOptions
 ) -> tuple[Any, Any]:
     """Returns inputs that need no mask, and their targets, which are called `name`."""
+    model, loss, log = options.model, options.loss, options.log
     has_tokens = len(x.shape) == 2 and x.dtype.kind in "iu" and len(x)
     # A user's loss may shift and mask in its own way.
     is_known = isinstance(loss, CrossEntropy) or x.shape != y.shape
@@ -43,7 +38,7 @@ def align_tokens(
     if x.shape != y.shape:  # An imported classifier takes -1 for padding.
         return x if mask is None else np.where(mask, x.astype(np.int32), -1), y
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
-    shifts = _needs_shift(x, y, name, ignore, log, is_private)
+    shifts = _needs_shift(x, y, name, ignore, log, options.is_private)
     if mask is not None and (shifts or np.any(mask[:, 1:] > mask[:, :-1])):
         if np.count_nonzero(np.diff(mask, prepend=0, append=0), axis=1).max() > 2:
             raise DataError(f"`{MASK}` has zeros amid a row's tokens: pad at its ends")

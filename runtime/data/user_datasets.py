@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
-from diamond.runtime.data import format_1
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import ArrayDataset, cast_array, get_32_bit_type
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
@@ -22,6 +22,7 @@ from diamond.runtime.data.dataset import (
     LogFn,
     no_log,
 )
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.deprecated import OldDatasetNames
 
@@ -140,20 +141,22 @@ def count_held_out(data: Dataset) -> int:
 
 
 def flatten_dataset(
-    data: Dataset, precision: str, log: LogFn = no_log
+    data: Dataset, precision: str, log: LogFn = no_log, rules: Rules = CURRENT
 ) -> tuple[Dataset, Template]:
     """Returns the dataset that a run reads, and the template of the user's batches."""
     if not isinstance(data, UserDataset):
         return data, {name: name for name in data.example_shapes()}
     flat, dtypes = data.flat, choose_dtypes(data.source_dtypes, precision)
-    if format_1.is_active():
+    if rules.widens_integers:
         if data.num_examples is not None:  # Only a function's arrays kept their types.
             wide = {name: get_32_bit_type(dtype) for name, dtype in dtypes.items()}
             for name in dtypes:
                 if dtypes[name].itemsize < wide[name].itemsize:
-                    format_1.warn(log, f"`{name}` is {wide[name]}, not {dtypes[name]}")
+                    fault = f"`{name}` is {wide[name]}, not {dtypes[name]}"
+                    old_formats.warn(log, fault)
             dtypes = wide
-        marked = dataclasses.replace(data.fingerprint, preprocessing=format_1.MARKER)
+        marker = old_formats.FORMAT_1_MARKER
+        marked = dataclasses.replace(data.fingerprint, preprocessing=marker)
         flat = dataclasses.replace(flat, fingerprint=marked)
     if isinstance(flat, SiteDataset):
         sites: Mapping[int, Any] = flat.datasets
@@ -162,8 +165,8 @@ def flatten_dataset(
     return dataclasses.replace(flat, dtypes=dtypes), data.template
 
 
-def restore_tree(source: Dataset | None, sites: SiteDataset) -> Dataset:
-    """Gives the sites' batches the structure of those of `source`."""
+def restore_tree(source: object, flat: ArrayDataset | SiteDataset) -> Dataset:
+    """Gives the batches of `flat` the structure of those of `source`, if it has any."""
     if isinstance(source, UserDataset):
-        return UserDataset(sites, source.template, source.source_dtypes)
-    return sites
+        return UserDataset(flat, source.template, source.source_dtypes)
+    return flat

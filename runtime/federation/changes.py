@@ -11,6 +11,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.runtime.data.table import comparison
+from diamond.runtime.data.table.scans import to_scan
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.federation.record import Record
 
@@ -60,6 +61,6 @@ def review_table(
         if new := labels.difference(*(x.labels for x in by_site.values())):
             listing = comparison.format_labels(new)
             phrase = f"has {listing} in `{name}`, which the run began without"
-            if name == scan[0][3]:
+            if name == to_scan(scan).layout.target:
                 raise ValueError(f"{phrase}: recode or omit those rows, or start anew")
             yield f"{phrase}: those rows count as having no `{name}`"

@@ -15,6 +15,7 @@ from diamond.runtime.policy import describe_statistics
 from diamond.runtime.policy.disclosure import describe_exchanges
 from diamond.runtime.policy.masks import describe_masks
 from diamond.runtime.privacy.budget import warn_of_delta
+from diamond.runtime.privacy.method import find_sampling
 from diamond.runtime.privacy.promise import (
     TITLE,
     format_promise,
@@ -45,7 +46,7 @@ def describe_study(
     lines = [f"{address} asks this site to train as site {site}:", ""]
     lines += _indent(emit_scheme(scheme).splitlines())
     if promise := format_promise(make_promise(scheme, policies)):
-        promise += warn_of_delta(preview[1].session.sampling if preview else None)
+        promise += warn_of_delta(find_sampling(preview[1].session) if preview else None)
         lines += ["", TITLE, *_indent(promise)]
     if masks := describe_masks(scheme):
         lines += ["", masks, "", "what leaves this site, with or without a mask"]
@@ -115,7 +116,7 @@ _WITHOUT_PREVIEW = (
 
 def _describe_rounds(study: Study, keeps_metrics: bool) -> list[str]:
     session = study.session
-    lines = describe_exchanges(session.scheme, session.plan, session.passes)
+    lines = describe_exchanges(session)
     if session.scheme.train.privacy is None:
         lines.append("the mean loss of each round")
     evaluated = study.list_evaluated_steps()

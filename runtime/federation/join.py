@@ -20,10 +20,12 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.imported import get_folder
 from diamond.dsl.vocabulary.roles import is_masked
+from diamond.runtime.assembly.methods import open_batches
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.data import format_2
 from diamond.runtime.data.imported import Listing, check_pinned
 from diamond.runtime.data.limits import DataLimits
+from diamond.runtime.data.old_formats import CURRENT, FORMAT_2, Rules
+from diamond.runtime.data.options import Descriptions
 from diamond.runtime.failures import RunError, SetupError, explain_out_of_memory
 from diamond.runtime.federation import consent, farewell, model_transfer, protocol
 from diamond.runtime.federation.audit import AuditLog, copy_consents
@@ -88,6 +90,7 @@ class JoinOptions:
         plugins: Result of `digest_plugins`.
         timeout: Seconds of silence after which the site dials again.
         who: The person or account that agrees, for the log.
+        descriptions: Has the site's own description of its table, if there is one.
     """
 
     root: Path
@@ -98,6 +101,7 @@ class JoinOptions:
     plugins: Mapping[str, str] = field(default_factory=dict)
     timeout: float = 30.0
     who: str = ""
+    descriptions: Descriptions | None = None
 
 
 def join_study(
@@ -216,8 +220,8 @@ class _Site:
         link.send(Message({"kind": protocol.HELLO, "version": protocol.read_version()}))
         self._check_offer(offer := link.receive())
         self._backoff = 1.0
-        with format_2.activate(offer.header.get("format", 2) == 2):
-            study = self._study = self._study or self._prepare(link)
+        rules = FORMAT_2 if offer.header.get("format", 2) == 2 else CURRENT
+        study = self._study = self._study or self._prepare(link, rules)
         site, policies = self._identity.site, list(self.meter.policies.values())
         leaving = LeavingLink(link, self._progress.note)
         pieces: Link = PiecewiseLink(leaving)
@@ -329,7 +333,7 @@ class _Site:
         how = self._options.ask_consent(text, Earlier(False, how))
         self._audit.add_consent(who=self._options.who, how=how, text=text)
 
-    def _prepare(self, link: Link) -> Study:
+    def _prepare(self, link: Link, rules: Rules) -> Study:
         """Agrees on the study, and compiles it."""
         options, site, note = self._options, self._identity.site, self._progress.note
         scheme = options.load(self._text)
@@ -340,8 +344,16 @@ class _Site:
         check_budgets(scheme, self._run.path, policies, note)
         self._obtain_files(link, scheme)
         has_own = bool(options.policies)
+        reading = options.descriptions, rules
         setup = SiteSetup(
-            scheme, site, options.root, policies, has_own, note, self._tokenizer
+            scheme,
+            site,
+            options.root,
+            policies,
+            has_own,
+            note,
+            self._tokenizer,
+            *reading,
         )
         mark_masked(self._run.path, is_masked(scheme))
         if is_masked(scheme):
@@ -362,7 +374,7 @@ class _Site:
         self._run.write_info(scheme.name, study.num_steps, scheme.train.stop)
         saved_step = max(self._run.list_saved_steps(), default=0)
         self._log = self._stack.enter_context(MetricsLog(self._run.metrics, saved_step))
-        batches = study.session.open_batches(self._run, policies, note, is_served=True)
+        batches = open_batches(study.session, self._run, policies, note, is_served=True)
         keep = (
             self._log.write_evaluation if keeps_evaluations(policies.values()) else None
         )

@@ -16,11 +16,10 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.roles import has_private_files, is_masked
+from diamond.runtime.assembly.sources import find_scan_format
 from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.imported import Listing
 from diamond.runtime.data.site_encodings import (
-    check_encoding,
-    compare_encodings,
     has_scans,
 )
 from diamond.runtime.data.site_summaries import combine
@@ -29,7 +28,6 @@ from diamond.runtime.data.table.comparison import (
     compare_sites,
     format_differences,
 )
-from diamond.runtime.data.table.scans import check_scan, compare_layouts
 from diamond.runtime.federation import changes, protocol, summaries
 from diamond.runtime.federation.expectations import (
     EXPECT_READY,
@@ -297,7 +295,7 @@ class Reception:
             summaries.check_summary(value, self._scheme)
             return
         try:
-            (check_scan if self._has_table else check_encoding)(value)
+            find_scan_format(self._scheme.data).check(value)
         except ValueError as error:
             raise ValueError("sent malformed statistics") from error
 
@@ -309,10 +307,10 @@ class Reception:
         for other, theirs in others.items():
             if kind == protocol.SUMMARY:
                 difference = summaries.find_difference(value, theirs, other)
-            elif self._has_table:
-                difference = compare_layouts(value, theirs[0], other)
             else:
-                difference = compare_encodings(value, {other: theirs})
+                difference = find_scan_format(self._scheme.data).compare(
+                    value, theirs, other
+                )
             if difference:
                 raise ValueError(difference)
         if kind != protocol.SUMMARY:

@@ -7,6 +7,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.explain import describe_reading
+from diamond.runtime.data.options import Descriptions
 from diamond.runtime.data.table.comparison import compare_sites
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.disclosure import describe_study
@@ -17,7 +18,11 @@ from diamond.runtime.privacy.budget import check_budgets
 
 
 def rehearse_site(
-    scheme: Scheme, site: int, own: Mapping[Path, Policy], note: LogFn
+    scheme: Scheme,
+    site: int,
+    own: Mapping[Path, Policy],
+    note: LogFn,
+    descriptions: Descriptions | None = None,
 ) -> str:
     """Returns what `join` would show in this directory, or raises what it would."""
     check_site_scheme(scheme)
@@ -25,7 +30,9 @@ def rehearse_site(
         raise SetupError(f"the scheme has the sites 0 to {num_sites - 1}, not {site}")
     policies = collect_policies(scheme, Path(), own)
     check_budgets(scheme, Path(), policies, note)
-    setup = SiteSetup(scheme, site, Path(), policies, bool(own), note)
+    setup = SiteSetup(
+        scheme, site, Path(), policies, bool(own), note, None, descriptions
+    )
     scans: list[Any] = []
 
     def keep_scans(scan: Callable[[], Any]) -> list[Any]:

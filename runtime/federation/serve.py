@@ -17,10 +17,11 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import is_masked
+from diamond.runtime.assembly.preflight import preflight
 from diamond.runtime.checkpoints import identity
 from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.console.progress import Progress
-from diamond.runtime.data import format_2
+from diamond.runtime.data.old_formats import find_rules
 from diamond.runtime.devices import return_large_blocks
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation import model_transfer, protocol
@@ -50,7 +51,6 @@ from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
-from diamond.runtime.training.preflight import preflight
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.run_store import WAY_OUT, describe_session
@@ -238,10 +238,10 @@ def _plan(
 ) -> Study:
     data = make_stand_in(scheme, record.gathered[protocol.SUMMARY])
     try:
-        with format_2.activate(record.format < 3):
-            study = plan_study(
-                scheme, options.root, data, progress.note, is_traced=True
-            )
+        rules = find_rules(record.format)
+        study = plan_study(
+            scheme, options.root, data, progress.note, is_traced=True, rules=rules
+        )
     except Failure:
         if not record.saved:  # The sites may mend their data, and describe it again.
             replace(record, gathered={}).write(options.run_dir)
@@ -334,7 +334,7 @@ def _train(
             raise _make_interruption(record, signals[0])
         if transport.leaver is not None and journal.saved_step < journal.num_steps:
             raise _PauseError(reception.label(transport.leaver), reception.hub.port)
-        if study.session.passes and controller.converged_step is None:
+        if study.session.regime.may_converge and controller.converged_step is None:
             progress.note(NOT_CONVERGED)
         saved_steps = [step for step, _ in record.saved]
         result, _ = collect_result(journal, run, scheme.train, saved_steps)

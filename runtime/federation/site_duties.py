@@ -10,6 +10,7 @@ from diamond.compiler.step.task import make_zeros
 from diamond.runtime.checkpoints import leaves
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data import Batch, Dataset
+from diamond.runtime.data.array_dataset import find_rationed
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.federation import protocol
 from diamond.runtime.federation.catch_up import IdleState
@@ -19,7 +20,6 @@ from diamond.runtime.federation.study import Study
 from diamond.runtime.islands.messages import READY, Array, Message
 from diamond.runtime.islands.rounds.protocol import Instruction
 from diamond.runtime.islands.rounds.state_transfer import import_replica, replace_arrays
-from diamond.runtime.privacy.sampling import find_private_batches
 from diamond.runtime.training.metrics import Metrics, format_metrics
 from diamond.runtime.training.site_metrics import Sums, average_sums, make_site_measure
 
@@ -58,9 +58,8 @@ class SiteDuties:
         self._batches, self._keep_metrics = batches, keep_metrics
         shapes = self._program.executables.batch
         # A secret sample would count against the budget.
-        self.trial_batch = (
-            make_zeros(shapes) if study.session.sampling else self.read_shard(0)
-        )
+        is_secret = study.session.scheme.train.privacy is not None
+        self.trial_batch = make_zeros(shapes) if is_secret else self.read_shard(0)
         self.idle = IdleState(study, models, self.trial_batch, progress.note)
         self._measure = make_site_measure(self._program, study.binned)
         if study.binned:  # A policy refuses now, and not at the first evaluation.
@@ -82,13 +81,13 @@ class SiteDuties:
 
     def put_back(self, count: int) -> None:
         """Returns the secret samples that an interrupted round has not used."""
-        if count and (private := find_private_batches(self._batches)):
-            private.put_back(count)
+        if count and (rationed := find_rationed(self._batches)):
+            rationed.put_back(count)
 
     def close(self) -> None:
         """Frees the draws that the privacy budget has reserved for later rounds."""
-        if private := find_private_batches(self._batches):
-            private.put_back(0)
+        if rationed := find_rationed(self._batches):
+            rationed.put_back(0)
 
     def restore(self, instruction: Instruction) -> State:
         """Loads the site's own checkpoint, or the state that has caught up."""

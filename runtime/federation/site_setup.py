@@ -9,9 +9,12 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.imported import get_folder
 from diamond.dsl.vocabulary.roles import has_private_files
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.preflight import preflight
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import GatherResults, LogFn, no_log
-from diamond.runtime.data.open_scheme import gather_locally, open_scheme_data
+from diamond.runtime.data.dataset import GatherResults, LogFn, gather_locally, no_log
+from diamond.runtime.data.old_formats import CURRENT, Rules
+from diamond.runtime.data.options import Descriptions
 from diamond.runtime.data.site_encodings import has_scans
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation import protocol, summaries
@@ -22,7 +25,6 @@ from diamond.runtime.islands.messages import Message
 from diamond.runtime.islands.transports.interface import Link
 from diamond.runtime.policy.daily_limit import check_run
 from diamond.runtime.policy.enforcement import limit_passes
-from diamond.runtime.training.preflight import preflight
 
 Preview = tuple[Dataset, Study] | None
 
@@ -39,6 +41,8 @@ class SiteSetup:
         has_own_policy: Whether one of them is not the scheme's.
         note: Receives messages for the user.
         known_tokenizer: The digest of the coordinator's tokenizer, if it has one.
+        descriptions: Has the site's own description of its table, if there is one.
+        rules: Those of the format in which the run began.
     """
 
     scheme: Scheme
@@ -48,6 +52,8 @@ class SiteSetup:
     has_own_policy: bool
     note: LogFn
     known_tokenizer: str | None = None
+    descriptions: Descriptions | None = None
+    rules: Rules = CURRENT
 
     @property
     def _num_sites(self) -> int:
@@ -113,8 +119,7 @@ class SiteSetup:
         return data, study
 
     def _check(self, study: Study) -> None:
-        if passes := study.session.passes:
-            limit_passes(passes, self.scheme, self.root, self._list_policies())
+        limit_passes(study.session, self.root, self._list_policies())
         total = study.estimate_sent_bytes()
         check_run(study.session.scheme, self.policies.values(), total)
 
@@ -132,6 +137,8 @@ class SiteSetup:
                 note,
                 gather,
                 self._list_policies(),
+                self.rules,
+                self.descriptions,
             )
 
     def _preview(self) -> Preview:
@@ -148,7 +155,9 @@ class SiteSetup:
         return self._plan(data, no_log)
 
     def _plan(self, data: Dataset, note: LogFn) -> Study:
-        study = plan_study(self.scheme, self.root, data, note, is_traced=False)
+        study = plan_study(
+            self.scheme, self.root, data, note, is_traced=False, rules=self.rules
+        )
         study.known_tokenizer = self.known_tokenizer
         return study
 

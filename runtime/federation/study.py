@@ -23,8 +23,10 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_member_devices
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import get_partition, is_masked, replicas_agree_after
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import leaves, resize
 from diamond.runtime.data.dataset import Dataset, LogFn
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
@@ -38,7 +40,7 @@ from diamond.runtime.islands.rounds.state_transfer import (
 )
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.schedule import crosses_multiple
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import Session
 from diamond.runtime.training.site_metrics import choose_bins
 
 # Devices round the initial weights differently, in about the seventh digit.
@@ -76,7 +78,13 @@ def count_bytes(layouts: Layouts) -> int:
 
 
 def plan_study(
-    scheme: Scheme, root: Path, data: Dataset, note: LogFn, *, is_traced: bool
+    scheme: Scheme,
+    root: Path,
+    data: Dataset,
+    note: LogFn,
+    *,
+    is_traced: bool,
+    rules: Rules = CURRENT,
 ) -> "Study":
     """Plans a scheme for opened data, on virtual devices if it is only traced."""
     devices = prepare_devices(
@@ -88,7 +96,13 @@ def plan_study(
     # A site has held its data against the policy while opening it.
     scheme = replace(scheme, policy=None)
     session = open_session(
-        scheme, root, engine=None, force_virtual=is_traced, user_data=data, note=note
+        scheme,
+        root,
+        engine=None,
+        force_virtual=is_traced,
+        user_data=data,
+        note=note,
+        rules=rules,
     )
     study = Study(session, devices)
     if is_masked(scheme) and any(map(study.needs_mean, study.list_evaluated_steps())):

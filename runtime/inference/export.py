@@ -18,8 +18,8 @@ from diamond.dsl.vocabulary.hugging_face import CONFIG, SINGLE_FILE
 from diamond.dsl.vocabulary.imported import get_folder
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data import format_1
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.old_formats import FORMAT_1_MARKER
 from diamond.runtime.failures import InvalidSchemeError, SetupError, format_reason
 from diamond.runtime.inference import export_target, export_torch
 from diamond.runtime.inference.predict import open_predictor
@@ -211,7 +211,7 @@ def _collect_config_files(run: TrainedRun) -> dict[str, bytes]:
     # The files of a pretrained base model take precedence over the generated ones.
     files |= pretrained_files
     # A run of format 1 keeps the end tokens that its release exported.
-    is_format_1 = format_1.MARKER.items() <= preprocessing.items()
+    is_format_1 = FORMAT_1_MARKER.items() <= preprocessing.items()
     if pretrained_files and ORIGIN_KEY in preprocessing and not is_format_1:
         files |= _add_end_token(pretrained_files, preprocessing.get("separator"))
         files |= _name_special_tokens(files)

@@ -22,8 +22,9 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.data import Arrays, Images, Table
 from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.data import format_1, site_data
+from diamond.runtime.data import old_formats, site_data
 from diamond.runtime.data.array_dataset import cast_array
 from diamond.runtime.data.arrays import BOOLEAN_INPUTS, READ_ERRORS
 from diamond.runtime.data.dataset import merge_dicts
@@ -85,6 +86,7 @@ def read_new_examples(
     source: Source,
     ids: Sequence[str] = (),
     forward: Forward | None = None,
+    description: SiteData | None = None,
 ) -> NewExamples:
     """Opens examples for the model of a run.
 
@@ -96,6 +98,7 @@ def read_new_examples(
             or directory. A user-defined model also takes what `diamond.dataset` does.
         ids: Columns of a table whose text is returned with the examples.
         forward: A function `(model, batch) -> outputs` that replaces the plain call.
+        description: A site's description of the table's columns, codes and units.
 
     Raises:
         DataError: If the examples are unreadable or do not match the training data.
@@ -105,7 +108,7 @@ def read_new_examples(
     paths = [Path(x) for x in elements if isinstance(x, str | Path)]
     is_table = isinstance(data, Table) and len(paths) == len(elements) == 1
     is_table = is_table and paths[0].suffix not in (".npy", ".npz")
-    if site_data.is_active() and not is_table:
+    if description and not is_table:
         raise DataError("--site-data describes only tables: omit it")
     if ids and not is_table:
         raise DataError(f"only a table has columns such as `{ids[0]}`")
@@ -130,8 +133,8 @@ def read_new_examples(
         with explain_missing_library("images", "Pillow"):
             return _read_images(run, data, paths)
     if isinstance(data, Table):
-        with explain_missing_library("table", "pyarrow"), site_data.name_own_columns():
-            return _read_table(run, site_data.apply_description(data), path, ids)
+        with explain_missing_library("table", "pyarrow"):
+            return _read_described(run, data, path, ids, description)
     raise DataError(f"{path} is neither a .npy nor a .npz file")
 
 
@@ -241,10 +244,10 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
         paths += image_paths
     folder = find_folder(run.scheme.model, run.directory, is_run=True)
     framing = choose_framing(data, folder)
-    is_format_1 = RunDirectory(run.directory).began_in_format_1()
-    decode = format_1.decode_image if is_format_1 else decode_image
-    if is_format_1:
-        format_1.warn_of_pixels(paths, notices.append)
+    is_raw = _find_rules(run).reads_raw_images
+    decode = old_formats.decode_image if is_raw else decode_image
+    if is_raw:
+        old_formats.warn_of_pixels(paths, notices.append)
 
     def read(rows: slice) -> Array:
         with ThreadPoolExecutor() as pool:
@@ -254,6 +257,22 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
     classes = run.read_preprocessing()["classes"]
     names = [str(path) for path in paths]
     return NewExamples(len(paths), read, classes, names, notices=notices)
+
+
+def _find_rules(run: TrainedRun) -> old_formats.Rules:
+    return old_formats.find_rules(RunDirectory(run.directory).find_old_format())
+
+
+def _read_described(
+    run: TrainedRun, data: Table, source: Path, ids: Sequence[str], own: SiteData | None
+) -> NewExamples:
+    """Reads a table as a site has described it, if it has."""
+    if own is None:
+        return _read_table(run, data, source, ids)
+    try:
+        return _read_table(run, site_data.apply_description(data, own), source, ids)
+    except DataError as error:
+        raise DataError(site_data.name_own_columns(str(error), own)) from error
 
 
 def _read_table(
@@ -267,12 +286,14 @@ def _read_table(
         read_strings,
     )
     from diamond.runtime.data.table.inputs import InputEncoder, read_new_rows
-    from diamond.runtime.data.table.layout import ColumnLayout
-    from diamond.runtime.data.table.open import lists_to_tuples
     from diamond.runtime.data.table.pieces import make_exact
     from diamond.runtime.data.table.reading import Reading, open_new_rows
     from diamond.runtime.data.table.roles import check_logarithms
-    from diamond.runtime.data.table.stats import TableStats
+    from diamond.runtime.data.table.scans import (
+        ColumnLayout,
+        TableStats,
+        lists_to_tuples,
+    )
     from diamond.runtime.data.table.text_column import open_text_column
 
     folder = find_folder(run.scheme.model, run.directory, is_run=True)
@@ -295,7 +316,7 @@ def _read_table(
             "a single table: retrain with distinct names"
         )
     readings = [Reading(**state.get("reading", {})) for state in states]
-    if readings[0].is_described and not site_data.is_active():
+    if readings[0].is_described and not isinstance(data, site_data.DescribedTable):
         notices.append(
             "this run read its table with --site-data: without it, the new rows must "
             "have the study's codes and units"
@@ -322,7 +343,7 @@ def _read_table(
     if text:
         text.survey(blocks, data, notices.append, None)
     unseen = Counter[str]()
-    is_current = not RunDirectory(run.directory).find_old_format()
+    is_current = not _find_rules(run).lacks_cohorts
     drops = is_current and drops_categories(data, run.scheme.model)
     encoded = (
         read_new_rows(each, blocks, saved.kinds, unseen, drops) for each in encoders

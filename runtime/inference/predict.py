@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.regime import find_regime
 from diamond.dsl.vocabulary.roles import iter_strategies
+from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import (
@@ -65,6 +66,7 @@ def predict_examples(
     ids: Sequence[str] = (),
     log: LogFn = no_log,
     forward: Forward | None = None,
+    description: SiteData | None = None,
 ) -> dict[str, Any]:
     """Applies the model of a run to new examples.
 
@@ -76,6 +78,7 @@ def predict_examples(
         ids: Columns of a table to return as text, each under its own name.
         log: Receives notices about unseen categories and skipped files.
         forward: A function `(model, batch) -> outputs` that replaces the plain call.
+        description: A site's description of the table's columns, codes and units.
 
     Returns:
         A dict of arrays with the applicable keys below. All but `names` have one row
@@ -95,7 +98,7 @@ def predict_examples(
     """
     run = read_run(run_dir, allows_ensemble=True)
     predictor = open_predictor(run, model, forward)
-    examples = read_new_examples(run, inputs, ids, forward)
+    examples = read_new_examples(run, inputs, ids, forward, description)
     reserved = {*ARRAY_NAMES, "class", "probability", "prediction"}
     if taken := examples.ids.keys() & reserved:
         raise DataError(

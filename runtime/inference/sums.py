@@ -119,7 +119,7 @@ def has_table(run_dir: Path) -> bool:
 
 def read_fitted(session: Session, result: TrainingResult) -> TrainedRun | None:
     """Reads a finished run if it has tables. Orbax reads only if all processes do."""
-    if not session.passes:
+    if session.regime.has_gradients:
         return None
     folder, step = result.checkpoint.parent, result.steps
     tensors = read_weights(CheckpointReader(folder, peers=session.peers), step)

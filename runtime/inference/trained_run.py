@@ -41,8 +41,8 @@ from diamond.runtime.tasks.built_in import count_categories, find_experts
 from diamond.runtime.tasks.front_ends import (
     convert_for_inference,
     is_torch_module,
-    make_plugin_model,
 )
+from diamond.runtime.tasks.user_parts import make_plugin_model
 from diamond.runtime.training.evaluations import find_best_step
 from diamond.runtime.training.metrics import read_evaluations
 from diamond.runtime.training.saved_weights import read_weights

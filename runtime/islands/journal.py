@@ -29,9 +29,9 @@ from typing import Any
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.members import count_batch_shards
 from diamond.dsl.vocabulary.regime import find_regime
+from diamond.runtime.assembly.methods import record_promise
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunError, wrap_os_errors
-from diamond.runtime.privacy.promise import write_promise
 from diamond.runtime.storage.event_log import Event, EventLog, iter_events
 from diamond.runtime.storage.run_layout import EVENTS_FILE, RunDirectory
 from diamond.runtime.storage.sites import label_sites
@@ -232,7 +232,7 @@ def open_journal(
         SetupError: If a log file cannot be opened.
     """
     train = scheme.train
-    write_promise(run.path, scheme)
+    record_promise(scheme, run)
     run.write_info(scheme.name, train.steps, train.stop, scheme.mesh[0].size)
     if resume_step is None:
         resume_step = max(run.list_saved_steps(), default=0)

@@ -16,6 +16,8 @@ import jax
 
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Scheme, members
+from diamond.runtime.assembly.preflight import check_sites, preflight
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.islands.check import check_scheme
@@ -28,11 +30,9 @@ from diamond.runtime.islands.transports.interface import Transport
 from diamond.runtime.system.stop_signals import record_stop_signals
 from diamond.runtime.training.controller import RunController
 from diamond.runtime.training.metrics import MetricsCallback
-from diamond.runtime.training.preflight import check_sites, preflight
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.session import open_session
 from diamond.runtime.training.skipped_batches import SkippedBatches
 
 

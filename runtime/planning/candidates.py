@@ -20,14 +20,15 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import load_filled
 from diamond.dsl.vocabulary import Local, Scheme
+from diamond.runtime.assembly.data import open_present_sites
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.data.open import convert_epochs
-from diamond.runtime.data.open_scheme import open_present_sites
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.planning.decisions import Values
 from diamond.runtime.planning.priors import Penalty, estimate_penalty, knows_codec
 from diamond.runtime.policy.daily_limit import find_quota_share
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import Session
 
 # The estimate of a step's memory can be a tenth below what XLA allocates.
 USABLE_MEMORY = 0.9

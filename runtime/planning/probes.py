@@ -24,7 +24,7 @@ from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.program.estimates import add_work
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import MEASURED
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 
 # Runs a program once, and returns when its results are there.
 Probe = Callable[[], Any]

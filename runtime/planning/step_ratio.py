@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from diamond.dsl.vocabulary import Ema, Replicas, Scheme
 from diamond.dsl.vocabulary.roles import get_partition
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.comparison.curves import (
     NO_TARGET,
     Point,
@@ -25,7 +26,7 @@ from diamond.runtime.data import Batch, LocalDataset
 from diamond.runtime.data.dataset import ALL_ROWS
 from diamond.runtime.failures import RunError
 from diamond.runtime.planning.priors_table import MAX_RATIO
-from diamond.runtime.training.session import Session, open_session
+from diamond.runtime.training.session import Session
 from diamond.runtime.training.trial import run_trial
 
 # At a constant rate the loss jitters by as much as many steps gain. A short average of

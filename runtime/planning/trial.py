@@ -35,6 +35,7 @@ from diamond.dsl.vocabulary.phases import Epochs, list_phases
 from diamond.dsl.vocabulary.roles import find_site_axis, get_partition
 from diamond.dsl.vocabulary.training import Call
 from diamond.dsl.vocabulary.traits import get_exchange_period
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data.dataset import LogFn, no_log
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.planning.priors import EXACT, NOISE, Penalty, iter_lossy_exchanges
@@ -47,7 +48,6 @@ from diamond.runtime.planning.step_ratio import (
 )
 from diamond.runtime.tasks.optimizers import build_schedule
 from diamond.runtime.tasks.tracing import trace_model_state
-from diamond.runtime.training.session import open_session
 
 MAX_MEMBERS = 8
 MAX_PARAMETERS = 2_000_000

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from diamond.compiler.plan import Plan
+from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.program.program import MAX_STEPS_IN_FLIGHT
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import raise_findings
@@ -22,7 +23,6 @@ from diamond.runtime.policy.sent_bytes import (
     averages_after,
     count_average_bytes,
     count_averages,
-    make_byte_counter,
 )
 from diamond.runtime.storage.run_layout import LEDGER_FILE
 

@@ -26,12 +26,11 @@ from diamond.dsl.vocabulary.roles import (
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data.dataset import Dataset
 from diamond.runtime.data.site_summaries import shares_class_counts
-from diamond.runtime.data.table.scans import list_measured
+from diamond.runtime.data.table.scans import ColumnLayout, list_measured
 from diamond.runtime.data.user_arrays import FORMS
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.policy.sent_bytes import count_average_bytes, count_averages
-from diamond.runtime.sums.explain import describe_sums
-from diamond.runtime.sums.passes import Passes
+from diamond.runtime.training.session import Session
 
 MAX_LISTED_NAMES = 12
 
@@ -47,11 +46,10 @@ def describe_statistics(
         has_digests: Whether the sites compare their files, as the mesh engine does.
 
     Example:
-        >>> from pathlib import Path
         >>> from diamond.dsl.vocabulary import Digits
-        >>> from diamond.runtime.data import open_data
+        >>> from diamond.runtime.data.digits import open_digits
         >>> scheme = Scheme("a", data=Digits())
-        >>> describe_statistics(scheme, open_data(scheme.data, Path(".")))[-1]
+        >>> describe_statistics(scheme, open_digits(scheme.data, seed=0))[-1]
         'the number of classes'
     """
     lines = [
@@ -101,14 +99,14 @@ def describe_statistics(
     return lines
 
 
-def describe_exchanges(scheme: Scheme, plan: Plan, passes: Passes | None) -> list[str]:
+def describe_exchanges(session: Session) -> list[str]:
     """Returns lines for what a site sends in training."""
+    scheme, plan, own = session.scheme, session.plan, session.method.describe_sent()
     axis, lines = (find_site_axis(scheme) or scheme.mesh[0]).name, []
     for exchange in plan.exchanges:
         num_due = exchange.num_due(plan.steps)
-        if exchange.agreement.axis == axis and passes:
-            first, *rest = describe_sums(passes)
-            lines += [f"in each pass until the model is done, {first}", *rest]
+        if exchange.agreement.axis == axis and own:
+            lines += own
         elif exchange.agreement.axis == axis and num_due:
             tensors = format_count(len(exchange.leaves), "tensor")
             codec = format_term(exchange.agreement.compression)
@@ -123,7 +121,7 @@ def describe_exchanges(scheme: Scheme, plan: Plan, passes: Passes | None) -> lis
     return lines
 
 
-def _describe_profile(config: Table, layout: object) -> list[str]:
+def _describe_profile(config: Table, layout: ColumnLayout) -> list[str]:
     parts = []
     if names := list_measured(layout, config.exposure):
         parts.append(f"the rounded mean and spread of {_list_names(names, 'column')}")

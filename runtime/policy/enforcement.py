@@ -1,6 +1,6 @@
 """Applies the local sites' policies to a session while it is opened."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from diamond.dsl.vocabulary import Policy, Scheme
@@ -8,10 +8,18 @@ from diamond.dsl.vocabulary.roles import find_inter_site_axis, is_masked
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.limits import make_limits
 from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.policy.cells import check_cells
+from diamond.runtime.policy.daily_limit import (
+    DailyLimit,
+    collect_policies,
+    enforce_policies,
+)
+from diamond.runtime.policy.disclosure import count_loss_steps
 from diamond.runtime.processes import Peers
-from diamond.runtime.sums.passes import Passes
+from diamond.runtime.sums.method import BySums
+from diamond.runtime.training.session import Session
 
 
 def check_enforceable(
@@ -43,10 +51,34 @@ def check_enforceable(
         )
 
 
-def limit_passes(
-    passes: Passes, scheme: Scheme, root: Path, policies: Sequence[Policy]
-) -> None:
+def limit_run(
+    session: Session, ledger_dir: Path, own: Mapping[Path, Policy]
+) -> tuple[dict[Path, Policy], list[DailyLimit], int]:
+    """Holds a run in a single program to a site's `own` policies and the scheme's.
+
+    Returns:
+        All policies by the path of their ledger, their daily quotas, and the fewest
+        steps whose mean loss may leave this process.
+
+    Raises:
+        LegalityError: If a duration that was given in epochs violates a policy.
+        InvalidSchemeError: If the run would exceed a total quota.
+    """
+    scheme, quotas, min_loss_steps = session.scheme, [], 1
+    policies = collect_policies(scheme, ledger_dir, own)
+    if session.peers.num_processes > 1:
+        min_loss_steps = count_loss_steps(scheme, session.plan, policies.values())
+    if session.engine == "mesh":
+        evaluates = count_held_out(session.data) > 0
+        quotas = enforce_policies(scheme, session.plan, policies, evaluates=evaluates)
+    return policies, quotas, min_loss_steps
+
+
+def limit_passes(session: Session, root: Path, policies: Sequence[Policy]) -> None:
     """Holds a model that learns by sums to the policies, or raises `DataError`."""
+    if not isinstance(session.method, BySums):
+        return
+    scheme, passes = session.scheme, session.method.passes
     if (limits := make_limits(scheme, root, policies)) is None:
         return
     # A policy has counted all rows, and a sample may have only one of a rare value.

@@ -23,7 +23,7 @@ from diamond.compiler.step.secret_noise import KEY_WORDS
 from diamond.compiler.step.task import EXAMPLE_INDICES, KEYS, NOISE_SCALES, WEIGHTS
 from diamond.dsl.legality.privacy import count_group_devices
 from diamond.dsl.vocabulary import Private, Scheme
-from diamond.runtime.data.array_dataset import ArrayDataset, LocalDataset
+from diamond.runtime.data.array_dataset import ArrayDataset, RationedBatches
 from diamond.runtime.data.dataset import (
     ALL_ROWS,
     Batch,
@@ -151,7 +151,7 @@ def plan_sampling(scheme: Scheme, data: Dataset, num_processes: int) -> Sampling
     return Sampling(scheme.train.privacy, *fields, tuple(site_rows))
 
 
-class PrivateBatches:
+class PrivateBatches(RationedBatches):
     """A dataset whose batches are secret, and new at every call.
 
     Args:
@@ -226,9 +226,3 @@ class PrivateBatches:
             KEYS: draw_secret_bits(room, KEY_WORDS // 2).view(np.uint32),
             EXAMPLE_INDICES: draw_secret_bits(room).astype(np.uint32),
         }
-
-
-def find_private_batches(data: Dataset) -> PrivateBatches | None:
-    """Returns the secret samples behind a run's batches, or None if it has none."""
-    whole = data.dataset if isinstance(data, LocalDataset) else data
-    return whole if isinstance(whole, PrivateBatches) else None

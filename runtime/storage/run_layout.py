@@ -117,10 +117,6 @@ class RunDirectory:
         data = files.read_regular(directory, MANIFEST_FILE, MAX_MANIFEST_BYTES)
         return parse_json(data)["meta"]
 
-    def began_in_format_1(self) -> bool:
-        """Returns whether the run reads its data as in `data/format_1.py`."""
-        return self.find_old_format() == 1
-
     def find_old_format(self) -> int | None:
         """Returns 1 or 2 if the run reads its data by the rules of that format."""
         refresh(self.path)

@@ -5,14 +5,12 @@ from `MODELS` or an algorithm that the user has defined with `sums`. `make_passe
 the entry point for a run.
 """
 
-import math
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from diamond.dsl import plugins
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.sums import (
@@ -25,15 +23,11 @@ from diamond.dsl.vocabulary.sums import (
     Linear,
     Logistic,
     Poisson,
-    Regression,
     get_also,
     get_terms,
 )
-from diamond.dsl.vocabulary.tables import find_term, term_name
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.sums.columns import describe_columns
+from diamond.dsl.vocabulary.tables import term_name
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.sums.components import components
 from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums, SumsFactory
 from diamond.runtime.sums.cox import cox
@@ -43,7 +37,6 @@ from diamond.runtime.sums.factors import factors
 from diamond.runtime.sums.joined import join_sums
 from diamond.runtime.sums.kaplan_meier import kaplan_meier
 from diamond.runtime.sums.kmeans import kmeans
-from diamond.runtime.sums.passes import Passes
 from diamond.runtime.sums.regression import regression
 
 MODELS: dict[type, SumsFactory] = {
@@ -102,34 +95,26 @@ def sums(
     return Sums(start, *functions, **optional)
 
 
-def name_user_sums(scheme: Scheme, algorithm: Sums) -> Scheme:
-    """Returns the scheme with a model `sums` that stands for the user's algorithm."""
-
-    def sums(columns: Columns) -> Sums:
-        return algorithm
-
-    plugins.model(sums)
-    entry = find_term("sums", "model")
-    assert entry is not None
-    return replace(scheme, model=entry.term())
-
-
-def _make_built_in(model: Any, columns: Columns, tolerance: float) -> Sums:
+def _make_built_in(
+    model: Any, columns: Columns, tolerance: float, rules: Rules = CURRENT
+) -> Sums:
     """Builds a built-in model, on derived features if the model has `terms`."""
     make = MODELS[type(model)]
+    if make is regression and rules.keeps_rough_errors:
+        make = partial(regression, refines_errors=False)
     if not (terms := get_terms(model)):
         return make(model, columns, tolerance)
     design = Design(terms, columns)
     return design.adapt(make(model, design.columns, tolerance))
 
 
-def make_sums(scheme: Scheme, columns: Columns) -> Sums:
+def make_sums(scheme: Scheme, columns: Columns, rules: Rules = CURRENT) -> Sums:
     """Builds a scheme's model, or raises `ValueError` if it does not suit the data."""
     model, tolerance = scheme.model, scheme.train.tolerance
     if not isinstance(model, PluginSums):
-        main = _make_built_in(model, columns, tolerance)
+        main = _make_built_in(model, columns, tolerance, rules)
         for part in get_also(model):
-            other = _make_built_in(part, columns, tolerance)
+            other = _make_built_in(part, columns, tolerance, rules)
             main = join_sums(main, term_name(part), other)
         return main
     algorithm = model.make_sums(columns)
@@ -143,25 +128,3 @@ def make_sums(scheme: Scheme, columns: Columns) -> Sums:
 
     done: Any = algorithm.done  # `sums` leaves it None by default.
     return algorithm._replace(done=done or has_settled)
-
-
-def make_passes(scheme: Scheme, data: Dataset, note: LogFn) -> tuple[Scheme, Passes]:
-    """Binds a scheme's model to its data, and caps the steps at the model's bound.
-
-    A step is one pass over the rows. The returned scheme has no more steps than the
-    model's `max_passes`. `note` receives warnings for the user.
-    """
-    columns = describe_columns(scheme, data)
-    if isinstance(scheme.model, Logistic) and not columns.classes:
-        raise ValueError("`logistic` needs targets that are the indices of classes")
-    num_devices = math.prod(axis.size for axis in scheme.mesh)
-    model, seed = make_sums(scheme, columns), scheme.train.seed
-    takes_views = isinstance(scheme.model, Regression)
-    passes = Passes(model, columns, data, num_devices, seed, takes_views)
-    if model.measure is None and count_held_out(data):
-        note(
-            "warning: this model neither fits nor scores held-out rows: set "
-            "`held_out = 0.0`"
-        )
-    steps = min(scheme.train.steps, model.max_passes or scheme.train.steps)
-    return replace(scheme, train=replace(scheme.train, steps=steps)), passes

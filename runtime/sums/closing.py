@@ -15,11 +15,12 @@ import numpy as np
 
 from diamond.runtime.data.dataset import CLUSTER
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.bins import NUM_SCORE_BINS, bound_auroc, count_by_label
-from diamond.runtime.sums.contract import Arrays, FitError, StudyRows, Sums
+from diamond.runtime.sums.contract import Arrays, StudyRows, Sums
 from diamond.runtime.sums.linear_model import LinearModel, count_coefficients
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.newton import unpack_hessian
+from diamond.runtime.training.bins import NUM_SCORE_BINS, bound_auroc, count_by_label
+from diamond.runtime.training.engine import FitError
 
 
 def add_closing_pass(sums: Sums, model: LinearModel) -> Sums:

@@ -15,7 +15,8 @@ import numpy as np
 
 from diamond.dsl.vocabulary.sums import Components
 from diamond.runtime.sums import moments
-from diamond.runtime.sums.contract import Arrays, Columns, FitError, Rows, Sums
+from diamond.runtime.sums.contract import Arrays, Columns, Rows, Sums
+from diamond.runtime.training.engine import FitError
 
 
 def components(term: Components, columns: Columns, tolerance: float) -> Sums:

@@ -17,16 +17,10 @@ from typing import Any, NamedTuple
 import jax
 from numpy.typing import NDArray
 
-from diamond.runtime.failures import RunError
-
 Arrays = dict[str, NDArray[Any]]
 Records = list[dict[str, Any]]  # the rows of a table, with None for an empty cell
 # Key of an optional statistic: the loss, summed over rows. The run logs its mean.
 LOSS = "loss"
-
-
-class FitError(RunError):
-    """The rows determine no model. The message names the columns and a way out."""
 
 
 class Rows(NamedTuple):

@@ -18,14 +18,7 @@ from diamond.dsl.vocabulary.sums import Cox
 from diamond.runtime.data.dataset import EVENT
 from diamond.runtime.sums import degeneracy, moments, newton
 from diamond.runtime.sums.closing import add_closing_pass
-from diamond.runtime.sums.contract import (
-    LOSS,
-    Arrays,
-    Columns,
-    FitError,
-    StudyRows,
-    Sums,
-)
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.sums.linear_model import (
     Guess,
     LinearModel,
@@ -35,6 +28,7 @@ from diamond.runtime.sums.linear_model import (
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.regression import solve_model
 from diamond.runtime.sums.risk_sets import PartialLikelihood
+from diamond.runtime.training.engine import FitError
 
 # A coefficient is taken to grow without bound once the curvature along it, per event
 # and in standardized units, has fallen below this.

@@ -15,10 +15,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
-from diamond.runtime.data.dataset import OFFSET
-from diamond.runtime.data.table.values import Value, format_value, select_names
+from diamond.runtime.data.dataset import OFFSET, format_value
+from diamond.runtime.data.table.values import Value, select_names
 from diamond.runtime.sums import likelihoods, moments
-from diamond.runtime.sums.contract import LOSS, Arrays, Columns, FitError, StudyRows
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows
 from diamond.runtime.sums.linear_model import (
     NO_OBJECTIVE,
     Guess,
@@ -28,6 +28,7 @@ from diamond.runtime.sums.linear_model import (
     get_offsets,
 )
 from diamond.runtime.sums.moments import Array, solve
+from diamond.runtime.training.engine import FitError
 
 # An offset is the logarithm of a rate or of odds, so a larger one must be a mistake.
 MAX_OFFSET = 50.0

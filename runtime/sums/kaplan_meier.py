@@ -20,11 +20,11 @@ import numpy as np
 from diamond.dsl.vocabulary.sums import KaplanMeier
 from diamond.runtime.data.dataset import EVENT
 from diamond.runtime.sums import inference
-from diamond.runtime.sums.bins import pool_counts
 from diamond.runtime.sums.contract import Arrays, Columns, Records, StudyRows, Sums
 from diamond.runtime.sums.describe import Groups, find_groups
 from diamond.runtime.sums.moments import Array
 from diamond.runtime.sums.risk_sets import sort_by_time
+from diamond.runtime.training.bins import pool_counts
 
 
 def kaplan_meier(term: KaplanMeier, columns: Columns, tolerance: float) -> Sums:

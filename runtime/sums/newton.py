@@ -20,9 +20,10 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.sums import degeneracy, moments, whitening
-from diamond.runtime.sums.contract import LOSS, Arrays, FitError
+from diamond.runtime.sums.contract import LOSS, Arrays
 from diamond.runtime.sums.linear_model import LinearModel, Products, is_whitened
 from diamond.runtime.sums.moments import Array
+from diamond.runtime.training.engine import FitError
 
 
 @dataclass(frozen=True)

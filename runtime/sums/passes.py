@@ -23,19 +23,12 @@ import optax
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
 from diamond.runtime.data import Batch, Dataset
-from diamond.runtime.data.dataset import ALL_ROWS, ROLES, GatherResults
-from diamond.runtime.data.open_scheme import gather_locally
+from diamond.runtime.data.dataset import ALL_ROWS, ROLES, GatherResults, gather_locally
 from diamond.runtime.data.sites import SiteCounts, SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
-from diamond.runtime.sums.contract import (
-    LOSS,
-    Arrays,
-    Columns,
-    FitError,
-    StudyRows,
-    Sums,
-)
+from diamond.runtime.sums.contract import LOSS, Arrays, Columns, StudyRows, Sums
 from diamond.runtime.sums.rows import add_up, join_blocks, list_blocks, make_rows
+from diamond.runtime.training.engine import FitError
 
 # The state has two entries beside the model's parameters: the vector in which the
 # all-reduce leaves the totals, and whether the model is done.
@@ -52,6 +45,11 @@ class PassDataset(SiteDataset):
     """
 
     shape: tuple[int, int] = (1, 0)
+
+    @property
+    def evaluates_by_site(self) -> bool:
+        """True, since a program whose batches have no examples cannot evaluate any."""
+        return True
 
     def batch_at(self, step: int, rows: slice = ALL_ROWS) -> Batch:
         """Returns the same batch for every step. `Passes.step` fills in the sums."""

@@ -11,12 +11,13 @@ from functools import partial
 import numpy as np
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
-from diamond.runtime.data import format_2, sampling
+from diamond.runtime.data import sampling
 from diamond.runtime.sums import families, firth, regression_tables
 from diamond.runtime.sums.closing import add_closing_pass
-from diamond.runtime.sums.contract import Arrays, Columns, FitError, Sums
+from diamond.runtime.sums.contract import Arrays, Columns, Sums
 from diamond.runtime.sums.linear_model import NO_OBJECTIVE
 from diamond.runtime.sums.newton import Newton
+from diamond.runtime.training.engine import FitError
 
 # The fit to a sample stops at this tolerance, since its sampling error is larger
 # anyway.
@@ -26,13 +27,18 @@ _LEFT = "rough_passes_left"
 
 
 def regression(
-    term: Linear | Logistic | Poisson, columns: Columns, tolerance: float
+    term: Linear | Logistic | Poisson,
+    columns: Columns,
+    tolerance: float,
+    refines_errors: bool = True,
 ) -> Sums:
-    """Builds `linear`, `logistic` or `poisson`."""
+    """Builds `linear`, `logistic` or `poisson`.
+
+    A run that began in format 2 of the run directory turns `refines_errors` off, so
+    that it ends at the same pass as under the release that began it.
+    """
     model = families.FAMILIES[type(term)](term, columns)
-    # A run that was stored in format 2 of the run directory must end at the same pass
-    # as under the release that began it.
-    solver = Newton(model, tolerance, refines_errors=not format_2.is_active())
+    solver = Newton(model, tolerance, refines_errors=refines_errors)
     sums = solve_model(solver)._replace(measure=model.measure)
     if isinstance(term, Logistic):
         if term.firth:

@@ -9,6 +9,7 @@ from functools import partial
 from diamond.dsl.syntax.tree_builder import parse_number
 from diamond.dsl.vocabulary import Choice
 from diamond.dsl.vocabulary.vary import Range
+from diamond.runtime.assembly.run import run_session
 from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.devices import keep_precision, set_precision
@@ -20,7 +21,6 @@ from diamond.runtime.sweeps.shares import History, choose_next
 from diamond.runtime.sweeps.slices import Slice
 from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run import run_session
 
 # A slice ends with a checkpoint, so a kill loses no more than this.
 MAX_SLICE_SECONDS = 600.0

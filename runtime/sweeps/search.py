@@ -26,6 +26,7 @@ from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Best, Scheme
 from diamond.dsl.vocabulary.evaluation import is_lower_better
 from diamond.dsl.vocabulary.vary import Choice, Domain, shorten_path
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.comparison.curves import Target, check_measurable
 from diamond.runtime.comparison.identity import hash_files, hash_held_out, hash_training
 from diamond.runtime.comparison.journal import Journal
@@ -47,7 +48,6 @@ from diamond.runtime.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.sweeps.trial import Trial
 from diamond.runtime.system.extras import format_extra_command
 from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.session import open_session
 
 if TYPE_CHECKING:
     from diamond.runtime.sweeps.proposals import Proposer

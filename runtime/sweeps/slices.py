@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+from diamond.runtime.assembly.run import run_session
 from diamond.runtime.comparison.identity import hash_held_out
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.dataset import LogFn
@@ -23,7 +24,6 @@ from diamond.runtime.policy.daily_limit import find_quota_share
 from diamond.runtime.processes.layout import check_process_count
 from diamond.runtime.sweeps.search import Search
 from diamond.runtime.sweeps.trial import Trial
-from diamond.runtime.training.run import run_session
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.stop_requests import PausedError
 from diamond.runtime.training.trial import Outcome, Status, run_trial

@@ -9,7 +9,6 @@ shard, so their tasks carry an extra function for model parallelism: `sharded_lo
 import functools
 from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -32,7 +31,8 @@ from diamond.dsl.vocabulary.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.data.open import read_examples
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.models import (
     FunctionalModule,
@@ -108,7 +108,8 @@ def make_built_in_task(
                 f"the model of scheme `{scheme.name}` needs the shapes of its data: "
                 "pass the opened `data`"
             )
-        data, _ = flatten_dataset(open_scheme_data(scheme, Path()), train.precision)
+        options = ReadOptions(seed=train.seed, model=model, loss=train.loss)
+        data, _ = flatten_dataset(read_examples(scheme.data, options), train.precision)
     shapes = data.example_shapes()
     num_outputs = count_outputs(
         scheme, shapes, data.num_classes, is_user_loss=loss is not None

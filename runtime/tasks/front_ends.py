@@ -8,7 +8,6 @@ and slow to import, so it is imported only where a part may need it.
 
 import dis
 import functools
-import importlib.util
 import inspect
 import sys
 import zlib
@@ -24,7 +23,7 @@ from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.vocabulary.data import Digits, Images
 from diamond.dsl.vocabulary.imported import GRAPH_FILE
 from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
-from diamond.dsl.vocabulary.plugins import PluginModel
+from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
@@ -32,27 +31,13 @@ from diamond.runtime.console.user_warnings import warn_user
 from diamond.runtime.graphs.graph_file import format_model
 from diamond.runtime.graphs.module import GraphModule
 from diamond.runtime.tasks.imported import ImportedModel
+from diamond.runtime.tasks.user_parts import UserParts
 
 
 def is_torch_module(value: object) -> bool:
     """Returns whether a value is a `torch.nn.Module`, without importing PyTorch."""
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(value, torch.nn.Module)
-
-
-def make_plugin_model(term: PluginModel, seed: int) -> Any:
-    """Returns the model of a function that is registered with `@diamond.model`.
-
-    For Flax, that is a function from `rngs` to the module. A registered function that
-    takes no `rngs` is called with PyTorch seeded, and returns its module.
-    """
-    if term.takes_rngs or importlib.util.find_spec("torch") is None:
-        return term.make_module
-    import torch
-
-    with torch.random.fork_rng(devices=[]):  # All processes need the same weights.
-        torch.manual_seed(seed)
-        return term.function(**term.arguments())
 
 
 def collect_model_files(model: object) -> Mapping[str, bytes]:
@@ -76,22 +61,17 @@ def describe_weights(model: object) -> dict[str, str]:
 
 
 def convert_for_training(
-    scheme: Scheme, parts: Any, has_own_data: bool, loss_code: Any
-) -> Any:
+    scheme: Scheme, parts: UserParts, has_own_data: bool
+) -> UserParts:
     """Returns the user's `parts`, with a PyTorch model or loss wrapped for JAX.
 
-    `loss_code` is the loss as the user wrote it, whose code shows its library.
     `has_own_data` says that the data comes from Python, and so keeps its layout.
 
     Raises:
-        ValueError: If the scheme or the optimizer cannot train a PyTorch model.
+        ValueError: If the scheme cannot train a PyTorch model.
     """
-    model, loss = parts.model, parts.loss
-    if hasattr(parts.optimizer, "param_groups"):
-        raise ValueError(
-            "an optimizer of PyTorch cannot be compiled: name one in the scheme, as in "
-            "`train { optimizer = adamw(lr = 1e-3) }`"
-        )
+    model: Any = parts.model
+    loss = parts.loss
     is_live, is_imported = is_torch_module(model), isinstance(model, ImportedModel)
     if is_live or is_imported:
         _check_scheme(scheme)
@@ -99,7 +79,9 @@ def convert_for_training(
     if (is_live or is_imported) and loss is not None and not is_torch_loss:
         # The loss's library is read from its code, and not found by trying it. A call
         # such as `.var()` runs in both libraries, with different results.
-        packages = _list_packages(loss_code)
+        plugin = getattr(loss, "__self__", None)
+        code = plugin.function if isinstance(plugin, PluginLoss) else loss
+        packages = _list_packages(code)
         uses_jax = not packages.isdisjoint(("jax", "optax", "flax"))
         is_torch_loss = is_live if uses_jax == ("torch" in packages) else not uses_jax
     if not (is_live or is_torch_loss):
@@ -120,7 +102,7 @@ def convert_for_training(
             has_images=has_images and not is_torch_loss,
             wants_logits=loss is None or is_torch_module(loss),
         )
-    functions = {
+    functions: dict[str, Any] = {
         name: torch_parts.TorchLoss(function, source, has_images=has_images)
         for name, function in (("loss", loss), ("forward", parts.forward))
         if is_torch_loss and function is not None

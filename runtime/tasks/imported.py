@@ -12,13 +12,14 @@ from flax import nnx
 
 from diamond.dsl.vocabulary.losses import Loss, has_numeric_targets
 from diamond.runtime.data.dataset import Dataset
-from diamond.runtime.data.imported import Listing, ModelFolder
+from diamond.runtime.data.imported import Listing, ModelFolder, digest_model
 from diamond.runtime.graphs.graph import GraphModel
 from diamond.runtime.graphs.module import GraphModule
+from diamond.runtime.tasks.user_parts import StoredModel
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class ImportedModel:
+class ImportedModel(StoredModel):
     """A factory of modules with zero weights, which `start_model` then loads.
 
     Attributes:
@@ -38,6 +39,10 @@ class ImportedModel:
     def __call__(self, rngs: nnx.Rngs) -> GraphModule:
         """Builds the module."""
         return GraphModule(self.graph_model, rngs)
+
+    def describe(self) -> str:
+        """Returns the digest of the model's files."""
+        return f"imported {digest_model(self.listing)}"
 
     def check_outputs(self, data: Dataset, loss: Loss) -> None:
         """Raises `ValueError` unless the model has the outputs that the data needs."""

@@ -6,11 +6,13 @@ resulting `Task`, and summarizes them as text for checkpoints, so that resuming 
 different model, loss or optimizer can be detected.
 """
 
+import abc
 import functools
 import hashlib
+import importlib.util
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Any
 
 import jax
 import optax
@@ -19,15 +21,13 @@ from flax import nnx
 from diamond.compiler.step.batch_tree import Template, name_nodes
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.data import Dataset
-from diamond.runtime.data.imported import digest_model
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.models import ModuleFactory
 from diamond.runtime.tasks.decomposition import ReadBatch
-from diamond.runtime.tasks.front_ends import convert_for_training, make_plugin_model
-from diamond.runtime.tasks.imported import ImportedModel
 from diamond.runtime.tasks.losses import LossFn
 from diamond.runtime.tasks.random_draws import check_random_draws
 from diamond.runtime.tasks.task import make_task
@@ -42,6 +42,18 @@ from diamond.runtime.tasks.user_metrics import (
     keep_outputs,
     score_user_metrics,
 )
+
+
+class StoredModel(abc.ABC):
+    """A function `rngs -> module` for a model that comes from files, and not code."""
+
+    @abc.abstractmethod
+    def describe(self) -> str:
+        """Returns the text by which a checkpoint recognizes the model."""
+
+    @abc.abstractmethod
+    def check_outputs(self, data: Dataset, loss: Loss) -> None:
+        """Raises `ValueError` unless the model has the outputs that the data needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,21 +74,23 @@ class UserParts:
     metrics: Mapping[str, UserMetric] | None = None
     forward: Forward | None = None
 
-    def with_plugins(
-        self,
-        scheme: Scheme,
-        imported: ImportedModel | None = None,
-        has_own_data: bool = False,
-    ) -> "UserParts":
-        """Fills unset fields with the scheme's plugins, and converts PyTorch's."""
-        model, loss = imported if self.model is None else self.model, self.loss
+    def with_plugins(self, scheme: Scheme) -> "UserParts":
+        """Fills unset fields with the scheme's plugins.
+
+        Raises:
+            ValueError: If the optimizer is PyTorch's.
+        """
+        if hasattr(self.optimizer, "param_groups"):
+            raise ValueError(
+                "an optimizer of PyTorch cannot be compiled: name one in the scheme, "
+                "as in `train { optimizer = adamw(lr = 1e-3) }`"
+            )
+        model, loss = self.model, self.loss
         if model is None and isinstance(scheme.model, PluginModel):
             model = make_plugin_model(scheme.model, scheme.train.seed)
-        code = loss
         if loss is None and isinstance(scheme.train.loss, PluginLoss):
-            loss, code = scheme.train.loss.compute, scheme.train.loss.function
-        parts = replace(self, model=model, loss=loss)
-        return cast(UserParts, convert_for_training(scheme, parts, has_own_data, code))
+            loss = scheme.train.loss.compute
+        return replace(self, model=model, loss=loss)
 
     def make_task(
         self,
@@ -116,7 +130,7 @@ class UserParts:
             )
         if self.loss is None:
             inputs = _find_inputs(template, shapes)
-            if data is not None and isinstance(self.model, ImportedModel):
+            if data is not None and isinstance(self.model, StoredModel):
                 self.model.check_outputs(data, scheme.train.loss)
             task = build(scheme, optimizer=self.optimizer, inputs=inputs)
             if self.model is not None:
@@ -154,8 +168,8 @@ class UserParts:
         name, and an optimizer by the tree structure of its state.
         """
         fields = {}
-        if isinstance(self.model, ImportedModel):
-            fields["model"] = f"imported {digest_model(self.model.listing)}"
+        if isinstance(self.model, StoredModel):
+            fields["model"] = self.model.describe()
         elif self.model is not None:
             fields["model"] = inspect_module(self.model, describe_module)
         # A plugin loss is already recorded, with its arguments, as part of the scheme.
@@ -173,6 +187,21 @@ class UserParts:
 
 
 NO_USER_PARTS = UserParts()
+
+
+def make_plugin_model(term: PluginModel, seed: int) -> Any:
+    """Returns the model of a function that is registered with `@diamond.model`.
+
+    For Flax, that is a function from `rngs` to the module. A registered function that
+    takes no `rngs` is called with PyTorch seeded, and returns its module.
+    """
+    if term.takes_rngs or importlib.util.find_spec("torch") is None:
+        return term.make_module
+    import torch
+
+    with torch.random.fork_rng(devices=[]):  # All processes need the same weights.
+        torch.manual_seed(seed)
+        return term.function(**term.arguments())
 
 
 def _list_names(shapes: BatchShapes) -> str:

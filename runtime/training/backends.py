@@ -11,6 +11,7 @@ import numpy as np
 from diamond.compiler.offload.turns import DEVICE, move
 from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
 from diamond.compiler.plan import Plan
+from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.bound_exchanges import bind_exchanges
 from diamond.compiler.step.frozen import find_frozen_tensors
@@ -21,7 +22,6 @@ from diamond.dsl.vocabulary.roles import find_site_axis, replicas_agree_after
 from diamond.runtime.checkpoints.identity import Meta, is_resharded
 from diamond.runtime.data import Batch, Dataset
 from diamond.runtime.failures import SetupError
-from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.processes import ALONE, Peers
 from diamond.runtime.processes.arrays import gather_to_host
 from diamond.runtime.reference import ReferenceEngine

@@ -7,14 +7,14 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
-from diamond.runtime.sums.bins import (
+from diamond.runtime.tasks.targets import to_classes
+from diamond.runtime.training.bins import (
     NUM_SCORE_BINS,
+    Array,
     bound_auroc,
     check_total,
     count_by_label,
 )
-from diamond.runtime.sums.moments import Array
-from diamond.runtime.tasks.targets import to_classes
 
 # Of log odds. They are finest near 0, and still part a chance of 1e-10 from 1e-11.
 _EDGES = np.sinh(np.linspace(-4, 4, NUM_SCORE_BINS - 1))

@@ -16,9 +16,9 @@ from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.runtime.checkpoints.identity import Meta
 from diamond.runtime.data import Batch, Dataset, Prefetcher
+from diamond.runtime.data.array_dataset import find_rationed
 from diamond.runtime.data.dataset import ALL_ROWS
-from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.privacy.sampling import find_private_batches
+from diamond.runtime.failures import DataError, RunError, SetupError
 from diamond.runtime.processes.arrays import average_local_shards
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.lineage import Numbers
@@ -32,6 +32,10 @@ Pause = Callable[[], AbstractContextManager[Callable[[Record], None]]]
 
 class MisfitError(DataError):
     """The examples are readable, but more than the scheme's settings have room for."""
+
+
+class FitError(RunError):
+    """The rows determine no model. The message names the columns and a way out."""
 
 
 @contextlib.contextmanager
@@ -219,8 +223,8 @@ def iter_steps(
         with as_misfit(f"step {step + 1:,}"):
             return engine.prepare(batch)
 
-    private = find_private_batches(data)
-    put_back = private.put_back if private else lambda count: None
+    rationed = find_rationed(data)
+    put_back = rationed.put_back if rationed else lambda count: None
     prefetcher = Prefetcher(read, int(state.step), stop, put_back=put_back)
     with prefetcher as batches:
         for batch in batches:

@@ -22,8 +22,8 @@ from diamond.runtime.console.progress import (
     Progress,
 )
 from diamond.runtime.data import DataError, Dataset, LocalDataset
+from diamond.runtime.data.array_dataset import find_rationed
 from diamond.runtime.failures import RunError, RunInterruptedError
-from diamond.runtime.privacy.sampling import find_private_batches
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.training.controller import RunController
@@ -274,9 +274,9 @@ class _Loop:
                 stack.enter_context(self.loss_tracker.stopwatch.paused())
                 stack.enter_context(self.progress.show_activity("compiling"))
                 # Compilation can take minutes. With no unsaved progress, a signal need
-                # not wait for it. A private run waits, as it would lose its samples.
+                # not wait for it, unless rationed batches would be lost.
                 is_saved = step == (self.store.latest_step or 0)
-                if is_saved and not find_private_batches(self.dataset):
+                if is_saved and not find_rationed(self.dataset):
                     self.store.wait()
                     stack.enter_context(self.signals.exit_immediately())
             yield
@@ -332,9 +332,9 @@ class _Loop:
             with self.loss_tracker.stopwatch.paused():
                 meta = self.restorer.make_meta(step) | self.engine.describe_state(state)
                 self.store.save(state, **meta)
-                # If a private run trained on during the write, a crash could cost its
-                # budget the steps of two intervals between checkpoints.
-                if find_private_batches(self.dataset):
+                # If a run with rationed batches trained on during the write, a crash
+                # could cost its budget the steps of two intervals between checkpoints.
+                if find_rationed(self.dataset):
                     self.store.wait()
             self.controller.record_save(step)
             self.controller.skipped.num_rollbacks = 0

@@ -7,10 +7,17 @@ is unrelated to learning-rate schedules.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.evaluation import Best, Patience
-from diamond.runtime.policy.daily_limit import DailyLimit
+
+
+class Quota(Protocol):
+    """A limit on the bytes that this process may send, such as a site's daily one."""
+
+    def reserve_bytes(self, step: int) -> str | None:
+        """Reserves the bytes to continue after `step`, or returns why it cannot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +54,7 @@ class TrainingSchedule:
     non_finite: str = "stop"
     keep: Best | None = None
     stop: Patience | None = None
-    limits: Sequence[DailyLimit] = ()
+    limits: Sequence[Quota] = ()
     seed: int = 0
     may_resize: bool = False
     may_change: bool = False

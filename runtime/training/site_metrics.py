@@ -25,7 +25,6 @@ from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.processes import Peers
-from diamond.runtime.sums.passes import PassDataset
 from diamond.runtime.tasks.tracing import trace_model_state
 from diamond.runtime.training.binned_auroc import BinnedAuroc, report_auroc
 from diamond.runtime.training.engine import Evaluation, as_misfit
@@ -77,10 +76,7 @@ def open_private_sites(
     Raises:
         InvalidSchemeError: As for `choose_bins`.
     """
-    # The batches of a pass have no examples, so its program cannot evaluate any.
-    if not isinstance(data, SiteDataset) or (
-        data.has_all_sites and not isinstance(data, PassDataset)
-    ):
+    if not (isinstance(data, SiteDataset) and data.evaluates_by_site):
         return None
     measure = make_site_measure(program, choose_bins(program, data))
     return partial(_evaluate_federated, program.task, data, measure, peers)

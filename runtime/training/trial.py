@@ -22,8 +22,8 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.processes import Peers
 from diamond.runtime.processes.placement import share_gpus
-from diamond.runtime.sums.contract import FitError
 from diamond.runtime.system.plugin_errors import as_plugin_failure
+from diamond.runtime.training.engine import FitError
 from diamond.runtime.training.session import Session
 from diamond.runtime.training.skipped_batches import DivergedError, EndedEarlyError
 

@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary.hugging_face import (
 )
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.data import format_1
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.storage.files import open_atomic
 from diamond.runtime.storage.untrusted_json import parse_json
 from diamond.runtime.weights.hugging_face_params import ParamMapping, map_params
@@ -49,7 +49,7 @@ FILES_KEY = "files"  # in the metadata: the checksums of the export's other file
 
 
 def from_hugging_face(
-    model: Transformer, directory: Path, tensors: Tensors
+    model: Transformer, directory: Path, tensors: Tensors, rules: Rules = CURRENT
 ) -> dict[str, LazyTensor]:
     """Converts Hugging Face tensors to Diamond's names and layouts, without copying.
 
@@ -57,13 +57,14 @@ def from_hugging_face(
         model: Architecture of the model to initialize.
         directory: Checkpoint directory, whose `config.json` must agree with `model`.
         tensors: Tensors of the checkpoint, by Hugging Face name.
+        rules: Those of the format in which the run began.
 
     Raises:
         ValueError: If the architectures differ, a tensor is missing, unexpected or of
             the wrong shape or type, or `transformers` would read another model.
     """
     config = read_config(directory)
-    if format_1.is_active():
+    if rules.misreads_configs:
         config = restate_format_1(config)
     hint = ": build the model with `diamond.read_transformer`"
     _check_settings(model, config, str(directory / CONFIG), hint)
@@ -82,7 +83,7 @@ def from_hugging_face(
             raise ValueError(f"the checkpoint has an unknown tensor `{name}`")
     # A run whose directory has format 1 began before these checks existed. It resumes
     # from its own checkpoint, so they must not stop it.
-    if not format_1.is_active():
+    if not rules.misreads_configs:
         for mapping in mappings:
             _check_tensors(mapping, tensors)
         if head is not None and not _are_equal(head, tensors[embed]):

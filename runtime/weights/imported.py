@@ -21,8 +21,8 @@ from diamond.dsl.vocabulary.hugging_face import SINGLE_FILE
 from diamond.dsl.vocabulary.imported import GRAPH_FILE, get_folder
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.data.dataset import LogFn
 from diamond.runtime.data.imported import list_model_files, read_file, read_folder
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError, InvalidSchemeError, as_data_error
 from diamond.runtime.graphs.graph import GraphModel
 from diamond.runtime.graphs.graph_file import parse_model
@@ -37,7 +37,7 @@ _parse_graph = functools.lru_cache(maxsize=2)(parse_model)
 
 
 def start_model(
-    task: Task, model: object, scheme: Scheme, root: Path, note: LogFn
+    task: Task, model: object, scheme: Scheme, options: ReadOptions
 ) -> Task:
     """Returns a task that starts from pretrained weights, for any kind of model.
 
@@ -46,7 +46,7 @@ def start_model(
     graph has no initializers.
     """
     if not isinstance(model, ImportedModel | GraphModule):
-        return start_from_weights(task, scheme, root, note)
+        return start_from_weights(task, scheme, options)
     specs, initial = model.graph_model.tensors, None
     # A PyTorch `state_dict` also holds integer tensors, and repeats shared tensors
     # under each name. Neither kind is a parameter to load.
@@ -54,10 +54,10 @@ def start_model(
     spare.update(*(spec.aliases for spec in specs.values()))
     if isinstance(model, ImportedModel):
         own = Path(model.folder, SINGLE_FILE)
-        initial = read_tensors(root / own)
+        initial = read_tensors(options.root / own)
         if scheme.train.pretrained is None:
             scheme = replace(scheme, train=Train(pretrained=str(own)))
-    return start_from_weights(task, scheme, root, note, spare, initial)
+    return start_from_weights(task, scheme, options, spare, initial)
 
 
 def read_graph(folder: Path) -> GraphModel:

@@ -17,8 +17,8 @@ from diamond.dsl.vocabulary.data import Chats
 from diamond.dsl.vocabulary.hugging_face import CONFIG
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.data import format_1
-from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.old_formats import FORMAT_1_MARKER
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.weights.hugging_face import format_json, parse_json_without_code
 from diamond.runtime.weights.safetensors import read_tensors
@@ -54,14 +54,14 @@ DIGEST_VALUES = 64  # from the start of each tensor
 
 
 def describe_pretrained(
-    scheme: Scheme, root: Path, tokenizer: str | None, log: LogFn = no_log
+    scheme: Scheme, options: ReadOptions, tokenizer: str | None
 ) -> dict[str, Any]:
     """Returns the entries of `inputs.json` about the weights that a run starts from.
 
     The entries hold the result of `encode_files`, and the path and digest of the
     weights. An export uses those to recognize the base model, and not to overwrite it.
     """
-    used = {}
+    root, used = options.root, {}
     if isinstance(scheme.data, Chats):
         from diamond.runtime.data.chats import read_model_files  # needs an extra
 
@@ -80,10 +80,10 @@ def describe_pretrained(
         ORIGIN_KEY: {"path": str(path), "digest": digest_weights(path)}
     }
     templates = {name: used[name] for name in used if name.endswith(".jinja")}
-    if files := used | encode_files(scheme, root, tokenizer, log) | templates:
+    if files := used | encode_files(scheme, options, tokenizer) | templates:
         entries["pretrained"] = files
-    if format_1.is_active() and isinstance(scheme.model, Transformer):
-        entries |= format_1.MARKER
+    if options.rules.misreads_configs and isinstance(scheme.model, Transformer):
+        entries |= FORMAT_1_MARKER
     return entries
 
 
@@ -107,15 +107,14 @@ def list_files(directory: Path) -> list[str]:
 
 
 def encode_files(
-    scheme: Scheme, root: Path, tokenizer: str | None, log: LogFn = no_log
+    scheme: Scheme, options: ReadOptions, tokenizer: str | None
 ) -> dict[str, str]:
     """Reads the auxiliary files of the model in `scheme.train.pretrained`.
 
     Args:
         scheme: Training configuration.
-        root: Directory that the scheme's paths are relative to.
+        options: Where the files are read. Their `log` is warned of another tokenizer.
         tokenizer: Contents of the training data's `tokenizer.json`, if it has one.
-        log: Receives a warning if that is not the model's tokenizer.
 
     Returns:
         Base64 contents by file name. Empty if the run does not start from a Hugging
@@ -127,7 +126,7 @@ def encode_files(
     name = scheme.train.pretrained
     if name is None or not isinstance(scheme.model, Transformer):
         return {}
-    directory = root / name
+    directory = options.root / name
     if not (directory / CONFIG).is_file():
         return {}
     with as_data_error(f"{directory} cannot be read"):
@@ -135,13 +134,13 @@ def encode_files(
     # Report a corrupt file now, and not after the training, when `sample` and `export`
     # need it.
     for key in (GENERATION_CONFIG, TOKENIZER_CONFIG):
-        if key in files and not format_1.is_active():
+        if key in files and not options.rules.misreads_configs:
             with as_data_error(f"{directory / key} is corrupt", (ValueError,)):
                 parse_json_without_code(files[key])
     if tokenizer is not None and TOKENIZER in files:
         files = _match_tokenizer(files, tokenizer.encode())
         if not files:
-            log(
+            options.log(
                 f"warning: `tokenizer` has other token IDs than `{name}/{TOKENIZER}`: "
                 "the model's chat template and end tokens do not carry over"
             )

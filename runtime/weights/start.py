@@ -11,7 +11,6 @@ zeros, and passes only their shapes and shardings.
 import contextlib
 import json
 import math
-import warnings
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -39,8 +38,8 @@ from diamond.dsl.vocabulary.hugging_face import (
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.data import format_1
 from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -81,8 +80,7 @@ class _Slot:
 def start_from_weights(
     task: Task,
     scheme: Scheme,
-    root: Path,
-    note: LogFn = warnings.warn,
+    options: ReadOptions,
     spare: Container[str] = (),
     initial: Mapping[str, LazyTensor] | None = None,
 ) -> Task:
@@ -94,8 +92,8 @@ def start_from_weights(
     Args:
         task: Task with random initialization.
         scheme: Training configuration that the task was built from.
-        root: Directory that the scheme's paths are relative to.
-        note: Receives a message that names the layers which are not loaded.
+        options: Where the weights are read. Their `log` is told which layers are not
+            loaded.
         spare: Names of stored tensors to ignore.
         initial: Initial values for the parameters that are not loaded, for a model that
             has no initializers.
@@ -109,7 +107,7 @@ def start_from_weights(
         return task
     if reason := find_path_problem(name):
         raise DataError(f"`{name}` {reason}")
-    path = root / name
+    path, note = options.root / name, options.log
     with as_data_error(f"{path} cannot be read"):
         if path.is_dir() and (problem := find_missing_weights(path)):
             raise DataError(f"`{name}` {problem}")
@@ -132,7 +130,7 @@ def start_from_weights(
             f'"{name}/{TOKENIZER}"` in `data text`'
         )
     try:
-        converted = from_hugging_face(scheme.model, path, tensors)
+        converted = from_hugging_face(scheme.model, path, tensors, options.rules)
     except ValueError as error:
         raise InvalidSchemeError(f"`{name}`: {error}") from error
     return _replace_initial_values(task, converted, scheme.train, note, may_grow=True)
@@ -145,9 +143,7 @@ def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
     checkpoints belong to that reading, so the run keeps it, with a warning.
     """
     name, model = scheme.train.pretrained, scheme.model
-    if not format_1.is_active() or not isinstance(model, Transformer):
-        return scheme
-    if name is None or find_path_problem(name):
+    if not isinstance(model, Transformer) or name is None or find_path_problem(name):
         return scheme
     with contextlib.suppress(ValueError):  # `start_from_weights` reports it.
         config = read_config(root / name)

@@ -11,7 +11,6 @@ import pytest
 
 from diamond.dsl.check.site_data import read_site_data
 from diamond.dsl.syntax.source_file import read_source
-from diamond.runtime.data import site_data
 from diamond.runtime.federation import join
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import read_coefficients, train
@@ -74,8 +73,7 @@ def pooled(tmp_path):
 def join_described(study, site):
     write_own(folder := study.site_dir(site).parent, site)
     description = read_site_data(read_source(folder / f"site{site}.diamond"))
-    with site_data.activate(lambda _: description):
-        study.join(site)
+    study.join(site, descriptions=lambda _: description)
 
 
 def join_tidy(study, site):

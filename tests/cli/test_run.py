@@ -86,7 +86,7 @@ def test_a_run_that_was_stopped_is_no_error(call, scheme, monkeypatch, number, c
     def stop(*arguments, **options):
         raise RunInterruptedError("stopped after step 3", number)
 
-    monkeypatch.setattr("diamond.runtime.training.run.run_session", stop)
+    monkeypatch.setattr("diamond.runtime.assembly.run.run_session", stop)
     stopped = call("run", scheme, "--format", "json")
     assert stopped == (code, "", "stopped after step 3\n")
     assert f" {code}  stopped by " in call("--help")[1]

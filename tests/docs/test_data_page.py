@@ -12,7 +12,7 @@ from PIL import Image
 from pyarrow import parquet
 
 from diamond.dsl.load import load_text
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 
 PAGE = Path("docs/guides/data.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```diamond\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)

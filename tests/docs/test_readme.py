@@ -14,7 +14,7 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 from tests.helpers.launching import environment
 
 README = Path("README.md").read_text(encoding="utf-8")

@@ -6,7 +6,7 @@ import pyarrow.parquet as pq
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.sums.columns import describe_columns
 
 SITES = "mesh { site = 2 }\nreplicas over site { }"
@@ -33,15 +33,15 @@ class Tables:
             "partition" in settings
         )
 
-    def open(self, settings="", model="linear { }", rows=None):
+    def open(self, settings="", model="linear { }", rows=None, **options):
         self.scheme, self.warnings = load_text(self.write_scheme(settings, model))
         policies = [Policy(rows=rows)] if rows else []
         return open_scheme_data(
-            self.scheme, self.folder, log=self.log.append, policies=policies
+            self.scheme, self.folder, log=self.log.append, policies=policies, **options
         )
 
-    def describe(self, *args):
-        data = self.open(*args)
+    def describe(self, *args, **options):
+        data = self.open(*args, **options)
         return describe_columns(self.scheme, data)
 
     def count(self, *args, **options):

@@ -10,6 +10,7 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.members import count_witnesses
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.islands.check import check_scheme
 from diamond.runtime.islands.event_loop import run_event_loop
@@ -17,7 +18,6 @@ from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_compiled, replay_reference
 from diamond.runtime.islands.roles import compile_member, make_coordinator
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.session import open_session
 from tests.helpers.threads import MortalThreads
 
 STEPS, BOUND = 16, 1e-10

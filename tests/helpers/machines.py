@@ -10,9 +10,9 @@ import pytest
 
 from benchmarks.network import links
 from diamond.dsl.load import load_scheme
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.console.progress import NoProgress
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from tests.helpers.launching import environment
 
 PORT = 29500

@@ -6,12 +6,12 @@ import pyarrow.parquet as pq
 from sklearn.linear_model import LogisticRegression
 
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.sums.build import make_sums
 from diamond.runtime.sums.columns import read_columns
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 
 FILES = 'files = "site{site}.parquet"; partition = files'
 

@@ -3,9 +3,10 @@
 from pathlib import Path
 
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.privacy.method import find_sampling
 from diamond.runtime.privacy.sampling import PrivateBatches
 from diamond.runtime.tasks.user_parts import UserParts
-from diamond.runtime.training.session import open_session
 
 MLP = "mlp { width = 8; layers = 1 }"
 PRIVATE = "privacy = private(epsilon = 3, clip = 0.5)"
@@ -33,4 +34,4 @@ def open_private(text, root=Path(), *, user_data=None, **parts):
 
 
 def open_draws(session, charge=lambda parts: None):
-    return PrivateBatches(session.data, session.sampling, 13, charge)
+    return PrivateBatches(session.data, find_sampling(session), 13, charge)

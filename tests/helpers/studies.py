@@ -8,6 +8,8 @@ from functools import partial
 import numpy as np
 
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.cli.join import _load_served_scheme
 from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.federation import join, model_store
@@ -15,8 +17,6 @@ from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.reception import Reception
 from diamond.runtime.federation.serve import ServeOptions, serve_sites
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from tests.helpers.hubs import TIMEOUT, find_closed_port
 
 PATIENCE = 10 * TIMEOUT  # Only a failing test waits for it.

@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 from PIL import Image
 
 from diamond.dsl.load import load_text
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 
@@ -113,7 +113,7 @@ def checksum(*arrays):
     return zlib.crc32(repr([array.tolist() for array in arrays]).encode())
 
 
-def open_case(name, root, log):
+def open_case(name, root, log, **options):
     """Writes the files of a case, and returns its scheme and its dataset."""
     block, files = CASES[name]
     for file, content in files.items():
@@ -126,7 +126,7 @@ def open_case(name, root, log):
             stack.enter_context(
                 mock.patch(f"diamond.runtime.data.table.{limit}", value)
             )
-        return scheme, open_scheme_data(scheme, root, log=log)
+        return scheme, open_scheme_data(scheme, root, log=log, **options)
 
 
 def checksum_batches(data):

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from diamond.dsl.vocabulary import Table
-from diamond.runtime.data import format_1, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data.old_formats import FORMAT_1
+from diamond.runtime.data.options import ReadOptions
 from tests.releases import record_readings as cases
 
 RECORDED = json.loads((Path(__file__).parent / "bfcea373/readings.json").read_text())
@@ -30,8 +32,7 @@ WARNINGS = {
 @pytest.mark.parametrize("name", cases.CASES)
 def test_batches(name, tmp_path):
     notes = []
-    with format_1.activate():
-        _, data = cases.open_case(name, tmp_path, notes.append)
+    _, data = cases.open_case(name, tmp_path, notes.append, rules=FORMAT_1)
     assert cases.checksum_batches(data) == RECORDED[name]["batches"]
     assert data.fingerprint.preprocessing["format"] == 1
     if name in WARNINGS:
@@ -40,15 +41,16 @@ def test_batches(name, tmp_path):
 
 @pytest.mark.parametrize("name", [n for n in RECORDED if "inputs" in RECORDED[n]])
 def test_new_rows(name, tmp_path):
-    with format_1.activate():
-        scheme, _ = cases.open_case(name, tmp_path, print)
+    scheme, _ = cases.open_case(name, tmp_path, print, rules=FORMAT_1)
     found = cases.checksum_new_rows(scheme, tmp_path, RECORDED[name]["inputs"])
     assert found == RECORDED[name]["new rows"]
 
 
 def test_a_later_setting_ends_the_old_rules(tmp_path):
     (tmp_path / "a.csv").write_text("Title\n,x,y\n0,5,0\n1,6,1\n")
-    with format_1.activate():
-        data = open_data(Table("a.csv", "y", 1, held_out=0.0, header=2), tmp_path)
+    data = open_data(
+        Table("a.csv", "y", 1, held_out=0.0, header=2),
+        ReadOptions(tmp_path, rules=FORMAT_1),
+    )
     assert data.arrays["x"].tolist() == [[5], [6]]
     assert "format" not in data.fingerprint.preprocessing

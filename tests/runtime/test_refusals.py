@@ -8,9 +8,10 @@ import pytest
 from diamond.compiler.passes.trace_task import list_tensors
 from diamond.dsl.legality.layers import count_layers, get_layer_name
 from diamond.dsl.vocabulary import ConvNet, Digits, Mlp, Scheme, Text, Transformer
+from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.data import open_data
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.tasks.task import make_task
 
 BROKEN = Path(__file__).parent.parent / "broken"
@@ -91,6 +92,6 @@ def test_layers_are_counted_as_the_model_has_them(
     text = isinstance(model, Transformer)
     scheme = Scheme("tiny", model, Text(batch=2) if text else Digits(batch=2))
     assert scheme.data is not None
-    task = make_task(scheme, open_data(scheme.data, Path(), 0, model))
+    task = make_task(scheme, open_data(scheme.data, ReadOptions(Path(), model=model)))
     layers = {get_layer_name(tensor.path) for tensor in list_tensors(task)}
     assert count_layers(model).total == len(layers)

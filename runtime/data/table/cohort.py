@@ -15,21 +15,16 @@ from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
 from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.regime import find_model_entry, has_clusters
-from diamond.runtime.data import format_2
-from diamond.runtime.data.dataset import LogFn, fold_name
+from diamond.runtime.data.dataset import LogFn, fold_name, format_value
 from diamond.runtime.data.table.cells import ColumnType
 from diamond.runtime.data.table.columns import read_numbers, read_strings, read_vectors
 from diamond.runtime.data.table.conditions import Mask, mark_failures, mark_gaps
-from diamond.runtime.data.table.layout import ColumnLayout, list_roles
+from diamond.runtime.data.table.layout import list_roles
 from diamond.runtime.data.table.reading import decide_ranges
 from diamond.runtime.data.table.roles import read_complete
+from diamond.runtime.data.table.scans import ColumnLayout
 from diamond.runtime.data.table.source import RowBlock, count_rows, map_in_threads
-from diamond.runtime.data.table.values import (
-    Value,
-    format_value,
-    list_meanings,
-    normalize_value,
-)
+from diamond.runtime.data.table.values import Value, list_meanings, normalize_value
 from diamond.runtime.failures import DataError
 
 
@@ -110,7 +105,7 @@ def choose_rows(
     Raises:
         DataError: If a condition does not suit its column, or no row is left.
     """
-    is_current = blocks[0].file.is_exact and not format_2.applies_to(config)
+    is_current = blocks[0].file.has_cohort
     ranges = decide_ranges(blocks, config)
     names = list(ranges)
     if config.missing == "drop":

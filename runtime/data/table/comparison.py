@@ -4,10 +4,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from diamond.dsl.diagnostics.wording import escape_text, format_table, shorten
-from diamond.runtime.data.dataset import LogFn, fold_name
+from diamond.runtime.data.dataset import LogFn, fold_name, format_value
 from diamond.runtime.data.table import meanings
-from diamond.runtime.data.table.scans import Profile
-from diamond.runtime.data.table.values import format_value
+from diamond.runtime.data.table.scans import to_scan
 from diamond.runtime.data.table.wildcards import select_columns
 
 WAY_OUT = (
@@ -73,12 +72,12 @@ def format_labels(labels: meanings.Labels) -> str:
 def tabulate(scans: Mapping[int, Any]) -> dict[str, dict[int, Column]]:
     """Returns each column by site, under the name that the first site gives it."""
     columns: dict[str, dict[int, Column]] = {}
-    for site, ((numbers, _, categories, target, *_), stats, *rest) in scans.items():
-        gaps, scales = rest[1] if len(rest) > 1 else Profile({}, {})
-        labels = dict(zip(categories, stats[5], strict=True))
-        labels[target] = [format_value(label) for label, _ in stats[6]]
+    for site, value in scans.items():
+        layout, stats, _, (gaps, scales) = to_scan(value)
+        labels = dict(zip(layout.categories, stats.categories, strict=True))
+        labels[layout.target] = tuple(format_value(x) for x, _ in stats.target_counts)
         spellings = {fold_name(name): name for name in columns}
-        for name in filter(None, dict.fromkeys([*numbers, *labels, *scales])):
+        for name in filter(None, dict.fromkeys([*layout.numbers, *labels, *scales])):
             key = name if name in columns else spellings.get(fold_name(name), name)
             columns.setdefault(key, {})[site] = Column(
                 frozenset(labels.get(name, ())), gaps.get(name, 0), scales.get(name, ())
@@ -100,7 +99,7 @@ def compare_sites(
     for start in range(0, len(scans), SITES_PER_TABLE):
         sites = sorted(scans)[start : start + SITES_PER_TABLE]
         rows = [["site", *map(label, sites)]]
-        rows.append(["rows", *(f"{scans[site][1][0]:,}" for site in sites)])
+        rows.append(["rows", *(f"{to_scan(scans[x]).stats.num_rows:,}" for x in sites)])
         for name in shown:
             rows.append([name, *(str(columns[name].get(x, "-")) for x in sites)])
         lines += format_table(rows)

@@ -79,7 +79,7 @@ def open_text(
     Raises:
         DataError: If parsing fails or the cache is not writable.
     """
-    if hints.is_format_1:
+    if hints.rules.guesses_types:
         parse = format_1.PARSERS.get(parse, parse)
     if cache_root is None:
         dialect = _detect(path, parse, hints)

@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from diamond.runtime.data.corpus import ENCODINGS
 from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.failures import DataError
 
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
@@ -45,7 +46,7 @@ class Hints(NamedTuple):
         names: Columns that the header is expected to have.
         is_binding: False if the hints describe other files, those of training. They
             then yield to a header that has all `names`.
-        is_format_1: Whether to parse as `format_1` does, and detect nothing.
+        rules: Those of the run's format. Nothing is detected if they guess the types.
         text: The column of free text, if there is one.
         sheet: The sheet to read of a workbook that has several.
     """
@@ -56,7 +57,7 @@ class Hints(NamedTuple):
     quotes: str | None = None
     names: tuple[str, ...] = ()
     is_binding: bool = True
-    is_format_1: bool = False
+    rules: Rules = CURRENT
     text: str | None = None
     sheet: str | None = None
 

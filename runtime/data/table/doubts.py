@@ -11,9 +11,8 @@ from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.runtime.data.dataset import fold_name
 from diamond.runtime.data.table.cells import MISSING_WORDS, is_text
 from diamond.runtime.data.table.columns import read_numbers
-from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.scans import ColumnLayout, TableStats
 from diamond.runtime.data.table.source import RowBlock
-from diamond.runtime.data.table.stats import TableStats
 
 ROW_NUMBER_NAMES = ("index", "level_0", "X", "_c0", "id", "Id", "ID")
 # The search for totals begins with this corner of a file.

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.plugins import PluginLoss
-from diamond.runtime.data import format_1
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.blocks import BlockChecksums
 from diamond.runtime.data.dataset import (
     EXAMPLE_WEIGHT,
@@ -33,6 +33,7 @@ from diamond.runtime.data.site_data import get_digests
 from diamond.runtime.data.table.columns import read_numbers, read_strings
 from diamond.runtime.data.table.digests import hash_file_ends
 from diamond.runtime.data.table.inputs import InputEncoder
+from diamond.runtime.data.table.layout import read_features
 from diamond.runtime.data.table.pieces import iter_pieces
 from diamond.runtime.data.table.reading import Reading
 from diamond.runtime.data.table.roles import RoleReader
@@ -175,7 +176,7 @@ class ExampleReader:
             path: BlockChecksums(path, num_blocks)
             for path, num_blocks in blocks_per_file.items()
         }
-        is_format_1 = blocks[0].file.is_format_1
+        is_guessed = blocks[0].file.rules.guesses_types
         saved = {key: x for key, x in reading._asdict().items() if x is not False}
         self.fingerprint = Fingerprint(
             hash_file_ends(blocks, root) | get_digests(encoder.config),
@@ -185,7 +186,7 @@ class ExampleReader:
                 "layout": layout,
                 "survey": stats._replace(target_counts=()),
                 "classes": self.class_encoding.values,
-                **(format_1.MARKER if is_format_1 else {"reading": saved}),
+                **(old_formats.FORMAT_1_MARKER if is_guessed else {"reading": saved}),
             },
         )
 
@@ -251,7 +252,7 @@ class ExampleReader:
         check = functools.partial(checksums.check, self._index_in_file[block_index])
         bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
         for piece, rows in iter_pieces(block, columns, len(bit_sums)):
-            numbers, targets = layout.read_numbers(piece), self._read_targets(piece)
+            numbers, targets = read_features(piece, layout), self._read_targets(piece)
             # Checksum the raw values: imputation and scaling depend on other blocks.
             if not self.is_exact:
                 raw = b"\0".join(text.read(piece)) if text else numbers.data

@@ -5,10 +5,9 @@ import pyarrow.compute as pc
 
 from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.table.layout import ColumnLayout
-from diamond.runtime.data.table.stats import TableStats
-from diamond.runtime.data.table.values import format_value, select_names
+from diamond.runtime.data.dataset import LogFn, format_value
+from diamond.runtime.data.table.scans import ColumnLayout, TableStats
+from diamond.runtime.data.table.values import select_names
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 

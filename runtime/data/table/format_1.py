@@ -1,28 +1,17 @@
-"""How a run of format 1 parses tables. See `runtime/data/format_1.py`.
+"""How a run of format 1 parses tables. See `runtime/data/old_formats.py`.
 
 pyarrow guesses the type of each column in each file or part, and nothing is converted
-afterwards. `TableFile.is_format_1` tells the later stages that differ.
+afterwards. The later stages ask `Rules.guesses_types`.
 """
 
 import pyarrow as pa
 import pyarrow.csv
 import pyarrow.json
 
-from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.roles import list_cohort_settings
-from diamond.runtime.data import format_1
 from diamond.runtime.data.table import text
 from diamond.runtime.data.table.dialect import SEPARATORS, Dialect, read_text
 
 FIRST_LINE = 2
-
-
-def applies_to(config: Table) -> bool:
-    """Returns whether these rules apply. A setting that they lack ends them."""
-    dialect = config.encoding, config.separator, config.header, config.quotes
-    values = config.decimal, config.dates, config.target_type, *config.missing_values
-    is_active = format_1.is_active() and not list_cohort_settings(config)
-    return is_active and all(x is None for x in (*dialect, *values))
 
 
 def make_dialect(first_chunk: bytes) -> Dialect:

@@ -28,9 +28,9 @@ from diamond.runtime.data.table.cells import (
 )
 from diamond.runtime.data.table.columns import Floats, hash_values, read_strings
 from diamond.runtime.data.table.folds import fold_column
-from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.layout import read_features
+from diamond.runtime.data.table.scans import ColumnLayout, TableStats
 from diamond.runtime.data.table.source import HIVE_NULL, RowBlock
-from diamond.runtime.data.table.stats import TableStats
 from diamond.runtime.data.table.text_column import TextColumn
 from diamond.runtime.failures import DataError
 
@@ -79,7 +79,7 @@ class InputEncoder(NamedTuple):
 
         Args:
             block: Rows to encode. Their categorical columns are read here.
-            numbers: Result of `layout.read_numbers(block)`. Modified in place.
+            numbers: Result of `read_features(block, layout)`. Modified in place.
             read_names: Reads a categorical column, instead of `block`.
             is_finite: Whether `numbers` is known to have no missing or infinite value.
 
@@ -266,7 +266,7 @@ def read_new_rows(
 
     rows, gaps, drops = [], [], encoder.config.missing == "drop"
     for block in blocks:
-        numbers = layout.read_numbers(block)
+        numbers = read_features(block, layout)
         columns = {name: read_names(block, name) for name in layout.categories}
         gaps.append(np.isnan(numbers).any(axis=1) & drops)
         for column in columns.values() if drops or needs_categories else ():

@@ -25,9 +25,8 @@ import pyarrow as pa
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.roles import PARTY, list_shared_columns
-from diamond.runtime.data import format_1
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     Fingerprint,
@@ -36,6 +35,7 @@ from diamond.runtime.data.dataset import (
     merge_dicts,
     no_log,
 )
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import CACHE_DIR, make_cache_dir, make_cache_key
 from diamond.runtime.data.table.columns import (
     classify_type,
@@ -137,7 +137,7 @@ class PartyFiles(NamedTuple):
         for name, values in shared.items():
             table = table.append_column(name, pa.array(values))
         first, reader = self.blocks[0].file, InMemoryReader(table)
-        file = TableFile(first.path, reader, {}, is_format_1=first.is_format_1)
+        file = TableFile(first.path, reader, {}, rules=first.rules)
         return RowBlock(file, position=0, num_rows=len(order), is_held_out=False)
 
 
@@ -149,20 +149,15 @@ class _EncodedParty(NamedTuple):
     preprocessing: Mapping[str, Any] | None  # None if it is private
 
 
-def join_tables(
-    config: Table, root: Path, seed: int, loss: Loss, parties: Parties, log: LogFn
-) -> ArrayDataset:
+def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayDataset:
     """Joins the parties' tables into one in-memory dataset.
 
     Every process must call this, since it communicates with the others.
 
     Args:
         config: Table settings, with a `key` and a `{party}` placeholder in `files`.
-        root: Base directory for the files and the cache.
-        seed: Shuffling seed.
-        loss: Training loss, which determines whether targets are classes.
+        options: How to read them. Their `log` is told of skipped rows.
         parties: The local parties, and the connection to the remote ones.
-        log: Receives messages about skipped rows and class names.
 
     Returns:
         A dataset whose `x` has shape `[rows, num_parties * width]`. Each party's
@@ -172,7 +167,7 @@ def join_tables(
         DataError: If a file is unreadable or too large, a shared column is missing or
             ambiguous, or a key is missing or duplicated.
     """
-    key = config.key
+    key, root, log = config.key, options.root, options.log
     assert key is not None
 
     # Round 1: find the keys that all parties have.
@@ -181,9 +176,9 @@ def join_tables(
         own = dataclasses.replace(
             config, files=pattern, inputs=config.inputs or Unlisted()
         )
-        files = _open_files(own, root, loss, key, log)
+        files = _open_files(own, options, key)
         names = list(list_columns(files.blocks))
-        if not files.blocks[0].file.is_format_1:
+        if not files.blocks[0].file.rules.guesses_types:
             names = [name for name in names if not is_unnamed(name)]
         return files, (names, files.key_hashes)
 
@@ -215,15 +210,16 @@ def join_tables(
             config, column_names, party, shared
         )
         block = files[party].join(columns, order, shared)
-        layout = choose_columns([block], party_config, loss)
+        layout = choose_columns([block], party_config, options.loss)
         _check_size(len(order), layout.numeric_width)
         split, stats = scan_rows([block], party_config, layout)
         reading, roles = files[party].reading, RoleReader(party_config)
+        own = dataclasses.replace(options, model=None)
         table = ScannedTable(
-            party_config, root, loss, [block], layout, split, stats, reading, roles
+            party_config, own, [block], layout, split, stats, reading, roles
         )
         # All parties would log the same class names.
-        data = table.open_in_memory(seed, log if party == parties.local[0] else no_log)
+        data = table.open_in_memory(log if party == parties.local[0] else no_log)
         file_digests = hash_file_ends(files[party].blocks, root)
         # Means and categories reveal data, so they must not leave this process.
         is_private = stats.means or stats.categories
@@ -265,7 +261,9 @@ def _concat_features(
     for party, data in datasets.items():
         inputs[:, party, : encoded[party].width] = data.arrays["x"][rows]
     own = first.fingerprint.preprocessing
-    common = {key: own[key] for key in ("classes", *format_1.MARKER) if key in own}
+    common = {
+        key: own[key] for key in ("classes", *old_formats.FORMAT_1_MARKER) if key in own
+    }
     fingerprint = Fingerprint(
         merge_dicts(party.file_digests for party in encoded),
         files=merge_dicts(data.fingerprint.files for data in datasets.values()),
@@ -293,11 +291,9 @@ def _check_size(num_rows: int, num_columns: int) -> None:
         )
 
 
-def _open_files(
-    config: Table, root: Path, loss: Loss, key: str, log: LogFn
-) -> PartyFiles:
+def _open_files(config: Table, options: ReadOptions, key: str) -> PartyFiles:
     """Opens a party's files and checks that every row has a unique key."""
-    blocks, reading = open_table(config, root, loss, log)
+    blocks, reading = open_table(config, options)
     match_columns([key], list_columns(blocks), "key")
     row_of_key: dict[str, int] = {}
     for block in blocks:

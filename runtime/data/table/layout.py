@@ -7,7 +7,6 @@ reads the same columns in the same order.
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -28,6 +27,7 @@ from diamond.runtime.data.table.columns import (
     read_numbers,
     read_vectors,
 )
+from diamond.runtime.data.table.scans import ColumnLayout
 from diamond.runtime.data.table.source import RowBlock
 from diamond.runtime.failures import DataError
 
@@ -35,64 +35,23 @@ from diamond.runtime.failures import DataError
 MAX_CLASSES = 100_000
 
 
-class ColumnLayout(NamedTuple):
-    """The columns that form a table's examples.
-
-    It is saved as a JSON list, so the order of the fields must not change.
-
-    Attributes:
-        numbers: Names of the numeric input columns, scalar or vector-valued.
-        widths: Vector length of each of these columns, or 0 for a scalar column.
-        categories: Names of the input columns to one-hot encode.
-        target: Name of the target column, or "" if there is none.
-        has_classes: Whether the task is classification.
-        has_text_target: Whether the target values are strings.
-
-    Example:
-        >>> layout = ColumnLayout(("age", "scan"), (0, 3), (), "sick", True, False)
-        >>> layout.numeric_width, layout.find_column(2)
-        (4, 'scan')
-    """
-
-    numbers: tuple[str, ...]
-    widths: tuple[int, ...]
-    categories: tuple[str, ...]
-    target: str
-    has_classes: bool
-    has_text_target: bool
-
-    @property
-    def numeric_width(self) -> int:
-        """Number of numeric features, counting each vector element."""
-        return sum(max(width, 1) for width in self.widths)
-
-    @property
-    def names(self) -> list[str]:
-        """The inputs and the target."""
-        return [*self.numbers, *self.categories, *filter(None, [self.target])]
-
-    def find_column(self, index: int) -> str:
-        """Returns the name of the column that provides numeric feature `index`."""
-        ends = np.cumsum([max(width, 1) for width in self.widths])
-        return self.numbers[int(np.searchsorted(ends, index, "right"))]
-
-    def read_numbers(self, block: RowBlock) -> Floats:
-        """Reads a block's numeric features as `[rows, numeric_width]`, NaN if null."""
-        table = block.read(self.numbers)
-        dtype, shape = block.file.dtype, (block.num_rows, self.numeric_width)
-        # Batches pick rows. A pass takes them all, and whole columns copy faster.
-        is_by_column = block.file.is_exact and not any(self.widths)
-        values = np.empty(shape, dtype, "F" if is_by_column else "C")
-        start = 0
-        for name, width in zip(self.numbers, self.widths, strict=True):
-            with block.wrap_errors(name):
-                if width:
-                    vectors = read_vectors(table[name], width, dtype)
-                    values[:, start : start + width] = vectors
-                else:
-                    values[:, start] = read_numbers(table[name], dtype)
-            start += max(width, 1)
-        return values
+def read_features(block: RowBlock, layout: ColumnLayout) -> Floats:
+    """Reads a block's numeric features as `[rows, numeric_width]`, NaN if null."""
+    table = block.read(layout.numbers)
+    dtype, shape = block.file.dtype, (block.num_rows, layout.numeric_width)
+    # Batches pick rows. A pass takes them all, and whole columns copy faster.
+    is_by_column = block.file.is_exact and not any(layout.widths)
+    values = np.empty(shape, dtype, "F" if is_by_column else "C")
+    start = 0
+    for name, width in zip(layout.numbers, layout.widths, strict=True):
+        with block.wrap_errors(name):
+            if width:
+                vectors = read_vectors(table[name], width, dtype)
+                values[:, start : start + width] = vectors
+            else:
+                values[:, start] = read_numbers(table[name], dtype)
+        start += max(width, 1)
+    return values
 
 
 def count_row_bytes(num_features: int) -> int:
@@ -138,8 +97,8 @@ def choose_columns(
     target = match_columns([config.target], kinds, "target")[0] if config.target else ""
     target_kinds = kinds[target] if target else {"numbers"}
     categories = match_columns(config.categories, kinds, "categories")
-    is_format_1 = blocks[0].file.is_format_1
-    named = [name for name in kinds if is_format_1 or not is_unnamed(name)]
+    is_guessed = blocks[0].file.rules.guesses_types
+    named = [name for name in kinds if is_guessed or not is_unnamed(name)]
     inputs = _choose_numeric_inputs(config, kinds, named, target, categories)
     for name in (*categories, *list_roles(config).values()):
         if pa.types.is_nested(blocks[0].file.find_type(name)):
@@ -147,7 +106,7 @@ def choose_columns(
                 f"{blocks[0].file.path}: column `{name}` contains lists or records, "
                 "expected one value in each row: choose another column"
             )
-    if config.time in kinds and not is_format_1:
+    if config.time in kinds and not is_guessed:
         _check_times(blocks, config.time, kinds[config.time])
     has_classes = may_have_classes(loss)
     allowed_kinds = {"numbers", "text"} if has_classes else {"numbers"}

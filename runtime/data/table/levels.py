@@ -12,18 +12,12 @@ from typing import Any
 import pyarrow as pa
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.data.dataset import fold_name, format_value
 from diamond.runtime.data.table.cells import ColumnType
 from diamond.runtime.data.table.cohort import describe_unmatched
-from diamond.runtime.data.table.layout import ColumnLayout
+from diamond.runtime.data.table.scans import ColumnLayout, TableStats
 from diamond.runtime.data.table.source import RowBlock
-from diamond.runtime.data.table.stats import TableStats
-from diamond.runtime.data.table.values import (
-    Value,
-    format_value,
-    make_sort_key,
-    select_names,
-)
+from diamond.runtime.data.table.values import Value, make_sort_key, select_names
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 

@@ -9,8 +9,10 @@ import pyarrow as pa
 from diamond.dsl.vocabulary.cohort import Among
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.partition import ByColumn
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.limits import ADVICE, DataLimits, RowTally, find_usual_values
+from diamond.runtime.data.dataset import format_value
+from diamond.runtime.data.limits import ADVICE, DataLimits, find_usual_values
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.row_tally import RowTally
 from diamond.runtime.data.sampling import Integers
 from diamond.runtime.data.table.columns import (
     list_columns,
@@ -19,25 +21,26 @@ from diamond.runtime.data.table.columns import (
 )
 from diamond.runtime.data.table.conditions import mark_gaps, mark_values
 from diamond.runtime.data.table.folds import OTHER, fold_column, is_folded
-from diamond.runtime.data.table.layout import list_roles
+from diamond.runtime.data.table.layout import list_roles, read_features
 from diamond.runtime.data.table.open import ScannedTable, scan_table
 from diamond.runtime.data.table.source import RowBlock, find_table_files
 from diamond.runtime.data.table.stats import make_held_out_mask, read_weights
-from diamond.runtime.data.table.values import format_value
 from diamond.runtime.failures import DataError
 
 
-def scan_within_limits(config: Table, log: LogFn, limits: DataLimits) -> ScannedTable:
+def scan_within_limits(
+    config: Table, options: ReadOptions, limits: DataLimits
+) -> ScannedTable:
     """Like `scan_table`, but refuses files, columns and rows that a policy protects.
 
     Raises:
         DataError: If it does, or as `scan_table` does.
     """
-    scheme, root = limits.scheme, limits.root
+    root = options.root
     patterns = [each for each in (config.files, config.held_out) if type(each) is str]
     limits.check_files(p for each in patterns for p in find_table_files(root, each))
     limits.check_read_once(find_table_files(root, config.files))
-    table = scan_table(config, root, scheme.train.loss, log, scheme.model)
+    table = scan_table(config, options)
     used, names = table.layout.names, list(list_columns(table.blocks))
     path = table.blocks[0].file.path
     tested = [condition.column for condition in config.where]
@@ -90,7 +93,7 @@ def _check_rows(table: ScannedTable, limits: DataLimits) -> None:
         train, held_out = rows[is_used], rows[~is_train & counts]
         limits.add_examples(tally, train, held_out, stats.num_train)
         if sparse or usual is not None:
-            x = layout.read_numbers(block)
+            x = read_features(block, layout)
         for feature in sparse:
             tally.add(feature, rows[is_train & np.isfinite(x[:, feature])])
         if usual is not None:
@@ -142,7 +145,7 @@ def _check_conditions(table: ScannedTable, limits: DataLimits) -> None:
     `privacy` the noise covers that, and a refusal would itself tell of an outlier. Only
     `among` is checked then, since others learn which of its values occur.
     """
-    is_private = limits.scheme.train.privacy is not None
+    is_private = table.options.is_private
     cohort, partition, start = table.cohort, table.config.partition, 0
     tally = RowTally(limits.min_rows, make_row_reader(cohort.blocks))
     for block in cohort.blocks:
@@ -195,7 +198,7 @@ def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
     totals, squares = np.array(table.stats.counts), np.zeros(table.layout.numeric_width)
     for block, _, is_train, _ in _iter_blocks(table):
         weights = read_weights(block, str(table.config.weight)) * is_train
-        shares = np.isfinite(table.layout.read_numbers(block)) * weights[:, None]
+        shares = np.isfinite(read_features(block, table.layout)) * weights[:, None]
         squares += ((shares / np.where(totals, totals, 1)) ** 2).sum(axis=0)
     for feature in np.flatnonzero(squares * (limits.min_rows - 0.5) > 1).tolist():
         name = table.layout.find_column(feature)
@@ -206,7 +209,7 @@ def _check_weighted_means(table: ScannedTable, limits: DataLimits) -> None:
 def _find_usual_values(table: ScannedTable, min_rows: int) -> Any:
     head = np.empty((0, table.layout.numeric_width))
     for block, _, is_train, counts in _iter_blocks(table):
-        head = np.vstack([head, table.layout.read_numbers(block)[is_train & counts]])
+        head = np.vstack([head, read_features(block, table.layout)[is_train & counts]])
         if len(head) >= 2 * min_rows:
             break
     return find_usual_values(head, min_rows)

@@ -9,56 +9,67 @@ from fractions import Fraction
 from typing import Any
 
 from diamond.runtime.data.table import meanings
-from diamond.runtime.data.table.scans import align_scan
+from diamond.runtime.data.table.scans import (
+    ColumnLayout,
+    Scan,
+    TableStats,
+    align_scan,
+    to_scan,
+)
 
-# Positions in the JSON form of `TableStats`, whose module needs pyarrow.
-_ROWS, _MOMENTS, _WEIGHT = slice(0, 2), slice(2, 5), 7
 
-
-def list_sums(scan: Any, layout: Any) -> list[Fraction]:
-    """Returns the weight, and each feature's count, sum and sum of squares."""
-    stats = align_scan(_to_lists(scan), _to_lists(layout))[1]
-    sums = [Fraction(stats[_WEIGHT])]
-    for moments in zip(*stats[_MOMENTS], strict=True):
+def list_sums(value: Any, layout: ColumnLayout) -> list[Fraction]:
+    """Returns a scan's weight, and each feature's count, sum and sum of squares."""
+    stats = align_scan(to_scan(value), layout).stats
+    sums = [Fraction(stats.total_weight)]
+    for moments in zip(stats.counts, stats.means, stats.sum_squares, strict=True):
         count, mean, squares = map(Fraction, moments)
         sums += [count, count * mean, squares + count * mean**2]
     return sums
 
 
-def blank_scan(scan: Any) -> list[Any]:
+def blank_scan(value: Any) -> Scan:
     """Returns a scan with only its names and its numbers of rows."""
-    layout, stats, remarks, _ = _to_lists(scan)
-    stats[_MOMENTS] = [[0.0] * len(values) for values in stats[_MOMENTS]]
-    stats[_WEIGHT] = 0.0
-    return [layout, stats, remarks, [{}, {}]]
+    layout, stats, remarks, _ = to_scan(value)
+    zeros = [(0.0, 0.0, 0.0)] * len(stats.counts)
+    return Scan(layout, _replace_moments(stats, 0.0, zeros), remarks)
 
 
-def put_totals(scans: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
-    """Returns scans of which the first has the rows and the moments of all."""
-    blanks = [blank_scan([*scan[:3], None]) for scan in scans]
-    rows = [sum(x) for x in zip(*(scan[1][_ROWS] for scan in blanks), strict=True)]
-    for scan in blanks:
-        scan[1][_ROWS] = 0, 0
-    first = blanks[0][1]
-    first[_ROWS], first[_WEIGHT] = rows, float(totals[0])
-    if moments := _to_moments(totals):
-        first[_MOMENTS] = map(list, zip(*moments, strict=True))
-    return blanks
+def put_totals(values: Sequence[Any], totals: Sequence[Fraction]) -> list[Any]:
+    """Returns the JSON of scans of which the first has the rows and moments of all."""
+    blanks = list(map(blank_scan, values))
+    stats = [scan.stats._replace(num_rows=0, num_train=0) for scan in blanks]
+    stats[0] = _replace_moments(stats[0], totals[0], _to_moments(totals))._replace(
+        num_rows=sum(scan.stats.num_rows for scan in blanks),
+        num_train=sum(scan.stats.num_train for scan in blanks),
+    )
+    scans = [scan._replace(stats=own) for scan, own in zip(blanks, stats, strict=True)]
+    return list(json.loads(json.dumps(scans)))
 
 
-def pool_scans(scans: Sequence[Any]) -> list[Any]:
-    """Returns the scans that masked sites get, for a simulation with the same bits."""
-    sums = [list_sums(scan, scans[0][0]) for scan in scans]
-    return put_totals(scans, [sum(x, Fraction()) for x in zip(*sums, strict=True)])
+def pool_stats(scans: Sequence[Scan]) -> TableStats:
+    """Returns the totals that masked sites get, for a simulation with the same bits."""
+    sums = [list_sums(scan, scans[0].layout) for scan in scans]
+    totals = [sum(x, Fraction()) for x in zip(*sums, strict=True)]
+    return to_scan(put_totals(scans, totals)[0]).stats
+
+
+def _replace_moments(
+    stats: TableStats, weight: float | Fraction, moments: Sequence[Sequence[float]]
+) -> TableStats:
+    """Sets the total weight, and each feature's count, mean and squared deviations."""
+    counts, means, squares = (tuple(each[i] for each in moments) for i in range(3))
+    stats = stats._replace(counts=counts, means=means, sum_squares=squares)
+    return stats._replace(total_weight=float(weight))
 
 
 def find_unlike_columns(
-    layout: Any, own: Sequence[Fraction], totals: Sequence[Fraction]
+    layout: ColumnLayout, own: Sequence[Fraction], totals: Sequence[Fraction]
 ) -> Iterator[tuple[str, str]]:
     """Yields each column whose scale is far from the other sites', with a phrase."""
     others = [total - x for total, x in zip(totals, own, strict=True)]
-    widths = zip(layout[0], layout[1], strict=True)
-    names = [x for name, width in widths for x in [None] * width or [name]]
+    widths = zip(layout.numbers, layout.widths, strict=True)
+    names = [x for name, width in widths for x in [""] * width or [name]]
     # Without scaling, a table has no moments.
     for name, *pair in zip(names, _to_moments(own), _to_moments(others), strict=False):
         if name and all(count > 1 and squares > 0 for count, _, squares in pair):
@@ -78,7 +89,3 @@ def _to_moments(sums: Sequence[Fraction]) -> list[tuple[float, float, float]]:
             (float(count), float(mean), max(float(squares - total * mean), 0.0))
         )
     return moments
-
-
-def _to_lists(value: Any) -> Any:
-    return json.loads(json.dumps(value))

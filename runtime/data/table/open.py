@@ -9,19 +9,18 @@ of them scale features and number classes identically.
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss
-from diamond.dsl.vocabulary.models import Clicks, Model
+from diamond.dsl.vocabulary.losses import BinaryCrossEntropy
+from diamond.dsl.vocabulary.models import Clicks
 from diamond.dsl.vocabulary.regime import find_model_entry, has_clusters
 from diamond.dsl.vocabulary.roles import list_cohort_settings
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.data import format_1, format_2
+from diamond.runtime.data import old_formats
 from diamond.runtime.data.array_dataset import ArrayDataset
 from diamond.runtime.data.dataset import (
     NO_TARGET,
@@ -29,10 +28,11 @@ from diamond.runtime.data.dataset import (
     LogFn,
     concat_batches,
     format_classes,
-    no_log,
+    format_value,
 )
 from diamond.runtime.data.flow import Flow, make_flow
 from diamond.runtime.data.imported import find_folder
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.table.cohort import Cohort, choose_rows, find_unmatched
 from diamond.runtime.data.table.columns import make_row_reader, read_numbers
 from diamond.runtime.data.table.conditions import mark_values
@@ -40,9 +40,9 @@ from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.doubts import list_name_doubts, list_row_doubts
 from diamond.runtime.data.table.examples import ExampleReader
 from diamond.runtime.data.table.folds import fold_stats
+from diamond.runtime.data.table.forms import refuse_close_calls
 from diamond.runtime.data.table.inputs import InputEncoder, OneHotRows
 from diamond.runtime.data.table.layout import (
-    ColumnLayout,
     choose_columns,
     count_row_bytes,
     is_unnamed,
@@ -60,6 +60,7 @@ from diamond.runtime.data.table.roles import (
     number_clusters,
     read_events,
 )
+from diamond.runtime.data.table.scans import ColumnLayout, TableStats, lists_to_tuples
 from diamond.runtime.data.table.source import (
     RowBlock,
     count_rows,
@@ -70,14 +71,13 @@ from diamond.runtime.data.table.stats import (
     MAX_CATEGORIES,
     MAX_CODES,
     HeldOutSplit,
-    TableStats,
     check_stats,
     make_held_out_mask,
     scan_rows,
 )
 from diamond.runtime.data.table.stream import StreamedTable, thin_held_out
 from diamond.runtime.data.table.text_column import TextColumn, open_text_column
-from diamond.runtime.data.table.values import format_value, select_names
+from diamond.runtime.data.table.values import select_names
 from diamond.runtime.failures import DataError
 
 # Tables above this many bytes are streamed. Streaming shuffles differently, so changing
@@ -90,8 +90,7 @@ class ScannedTable(NamedTuple):
 
     Attributes:
         config: Table settings: files, column roles and batch size.
-        root: Directory that file names are relative to.
-        loss: Training loss, which determines whether targets are classes.
+        options: How the table is read.
         blocks: Row blocks of all files, with the rows in use.
         layout: Input and target columns.
         split: Selection of the held-out rows.
@@ -102,7 +101,6 @@ class ScannedTable(NamedTuple):
         limit: The most values of a category, which tells how the model takes them:
             one-hot, as indices (`MAX_CODES`), or `HASHED`.
         text: The column of texts, with its tokenizer, which no scan includes.
-        model: The scheme's model.
         cohort: How the rows were chosen.
         unmatched: Result of `find_unmatched`.
         declarations: The orders of values in the files.
@@ -111,8 +109,7 @@ class ScannedTable(NamedTuple):
     """
 
     config: Table
-    root: Path
-    loss: Loss
+    options: ReadOptions
     blocks: Sequence[RowBlock]
     layout: ColumnLayout
     split: HeldOutSplit
@@ -122,18 +119,16 @@ class ScannedTable(NamedTuple):
     is_large: bool = False
     limit: int = MAX_CATEGORIES
     text: TextColumn | None = None
-    model: Model | None = None
     cohort: Cohort = Cohort(Table(""))
     unmatched: Mapping[int, str] = {}
     declarations: Sequence[Declaration] = ()
     min_rows: int = 1
     is_withheld: Callable[[int], bool] = lambda count: False
 
-    def open(self, seed: int, log: LogFn, stats: TableStats | None = None) -> Dataset:
+    def open(self, log: LogFn, stats: TableStats | None = None) -> Dataset:
         """Builds the dataset, with `x` as `[batch, features or tokens]` and scalar `y`.
 
         Args:
-            seed: Shuffling seed.
             log: Receives the mapping from class index to class name.
             stats: Statistics to preprocess with, e.g. from `merge_sites`. Defaults to
                 this table's statistics.
@@ -142,14 +137,14 @@ class ScannedTable(NamedTuple):
             DataError: If a column's values do not suit its role.
         """
         if not self.is_large:
-            return self.open_in_memory(seed, log, stats)
+            return self.open_in_memory(log, stats)
         reader = self._make_reader(stats or self.settle_stats(), log)
         # Class counts describe this site only, so they use the local statistics.
         class_counts = reader.count_classes(self.stats.target_counts)
-        return StreamedTable(reader, self.config.batch, seed, class_counts)
+        return StreamedTable(reader, self.config.batch, self.options.seed, class_counts)
 
     def open_in_memory(
-        self, seed: int, log: LogFn, stats: TableStats | None = None
+        self, log: LogFn, stats: TableStats | None = None
     ) -> ArrayDataset:
         """Like `open`, but reads all rows into memory, whatever the table's size."""
         reader = self._make_reader(stats or self.settle_stats(), log)
@@ -171,7 +166,7 @@ class ScannedTable(NamedTuple):
             train_rows=np.flatnonzero(~is_held_out),
             held_out_rows=held_out_rows,
             batch_size=self.config.batch,
-            seed=seed,
+            seed=self.options.seed,
             num_classes=reader.class_encoding.num_classes,
             fingerprint=reader.fingerprint,
             dtypes={name: x.dtype for name, x in reader.make_empty_batch().items()},
@@ -181,8 +176,10 @@ class ScannedTable(NamedTuple):
     def orders_levels(self) -> bool:
         """Whether values are ordered by their meaning, and do not just sort as text."""
         is_stated = bool(self.config.levels) or self.config.event_class is not None
-        has_references = find_model_entry(self.model).has_references
-        return is_stated or (has_references and not format_2.applies_to(self.config))
+        has_references = find_model_entry(self.options.model).has_references
+        return is_stated or (
+            has_references and not self.blocks[0].file.rules.lacks_cohorts
+        )
 
     def settle_stats(self, *, is_whole: bool = True) -> TableStats:
         """Returns `stats` with levels in order. If `is_whole`, they cover all sites.
@@ -200,8 +197,8 @@ class ScannedTable(NamedTuple):
 
     def iter_events(self, classes: Sequence[Any]) -> Iterator[NDArray[Any]]:
         """Yields each row's number of events by blocks, if the model has events."""
-        entry, target = find_model_entry(self.model), self.layout.target
-        events, baseline = classes[-1:], getattr(self.model, "baseline", None)
+        entry, target = find_model_entry(self.options.model), self.layout.target
+        events, baseline = classes[-1:], getattr(self.options.model, "baseline", None)
         if baseline is not None and select_names([baseline], map(format_value, events)):
             events = classes[:1]
         for block in self.blocks:
@@ -231,24 +228,24 @@ class ScannedTable(NamedTuple):
             self.blocks,
             encoder,
             self.split,
-            self.loss,
-            self.root,
+            self.options.loss,
+            self.options.root,
             self.reading,
             self.roles,
         )
         is_study = reader.is_exact or list_cohort_settings(self.config)
-        if is_study and not format_2.applies_to(self.config):
+        if is_study and not self.blocks[0].file.rules.lacks_cohorts:
             flow = self._count_flow(reader.class_encoding.values)
             reader.fingerprint = replace(reader.fingerprint, flow=[flow])
         # The result of learning by sums names its classes, and shows no indices.
         if reader.class_encoding.values and not reader.is_exact:
             log(format_classes(reader.class_encoding.values))
-        if self.blocks[0].file.is_format_1:
+        if self.blocks[0].file.rules.guesses_types:
             if any(map(is_unnamed, self.layout.numbers)):
-                format_1.warn(log, "a column of row numbers is an input")
+                old_formats.warn(log, "a column of row numbers is an input")
             classes = reader.class_encoding.values
             if any("" in names for names in (*stats.categories, classes)):
-                format_1.warn(log, "an empty text counts as a name")
+                old_formats.warn(log, "an empty text counts as a name")
         for doubt in list_name_doubts(stats, self.layout):
             log(f"warning: {doubt}")
         return reader
@@ -258,7 +255,7 @@ class ScannedTable(NamedTuple):
         """Whether the targets are probabilities rather than two classes."""
         targets = [target for target, _ in self.stats.target_counts]
         return (
-            isinstance(self.loss, BinaryCrossEntropy)
+            isinstance(self.options.loss, BinaryCrossEntropy)
             and not self.layout.has_text_target
             and len(targets) > 2
             and all(0 <= target <= 1 for target in targets)
@@ -269,22 +266,17 @@ class ScannedTable(NamedTuple):
         return make_row_reader(self.blocks)
 
 
-def scan_table(
-    config: Table, root: Path, loss: Loss, log: LogFn, model: Model | None = None
-) -> ScannedTable:
+def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
     """Opens the files of a table and computes its column statistics.
 
-    Args:
-        config: Table settings: files, column roles and batch size.
-        root: Base directory for the files and the cache.
-        loss: Training loss, which determines whether targets are classes.
-        log: Receives messages about slow conversions and scans.
-        model: One that learns by sums reads in float64, and may need no target.
+    A model that learns by sums reads in float64, and may need no target.
 
     Raises:
         DataError: If a file is unreadable, or a column is missing or has a wrong type.
     """
-    config, entry = format_2.unset_empty_inputs(config, model), find_model_entry(model)
+    root, model, loss, log = options.root, options.model, options.loss, options.log
+    config = options.rules.unset_empty_inputs(config, model)
+    entry = find_model_entry(model)
     regime = entry.regime
     is_exact, has_codes = regime.precision == "fp64", isinstance(model, Factors)
     limit = MAX_CODES if has_codes else MAX_CATEGORIES
@@ -292,7 +284,7 @@ def scan_table(
     if regime.has_gradients and not config.target:
         raise DataError(NO_TARGET)
     text = open_text_column(config, find_folder(model, root))
-    blocks, reading = open_table(config, root, loss, log)
+    blocks, reading = open_table(config, options)
     blocks = make_exact(blocks) if is_exact else blocks
     # A table of ratings has other columns, such as times, which `factors` cannot use.
     chosen = replace(config, inputs=config.categories) if has_codes else config
@@ -300,16 +292,18 @@ def scan_table(
     for doubt in list_row_doubts(blocks, layout, has_chosen_inputs=bool(config.inputs)):
         log(f"warning: {doubt}")
     blocks, cohort = choose_rows(blocks, config, layout, model, log)
+    if options.is_private:
+        refuse_close_calls(cohort.blocks, cohort.ranges, config)
     if cohort.left_out:  # The targets may have become classes.
         layout = choose_columns(blocks, chosen, loss)
-    is_format_1 = blocks[0].file.is_format_1
+    is_guessed = blocks[0].file.rules.guesses_types
     num_rows = int(count_rows(blocks).sum())
     num_bytes = num_rows * count_row_bytes(layout.numeric_width)
     if text:
         text = text.survey(blocks, config, log, root)
         num_bytes += num_rows * text.row_bytes
     # A category takes one number in memory, and these have a limit of their own.
-    category_bytes = 0 if is_format_1 else num_rows * 4 * len(layout.categories)
+    category_bytes = 0 if is_guessed else num_rows * 4 * len(layout.categories)
     check_logarithms(blocks, layout.numbers, model)
     roles = RoleReader(config, (), "time" if config.event else entry.amount)
     if config.group and has_clusters(model):
@@ -319,18 +313,18 @@ def scan_table(
         split: HeldOutSplit, stats: TableStats, is_large: bool = False
     ) -> ScannedTable:
         stats = fold_stats(config, layout, stats, is_exact, log)
-        parts = config, root, loss, blocks, layout, split, stats, reading, roles
+        parts = config, options, blocks, layout, split, stats, reading, roles
         unmatched = find_unmatched(cohort, blocks, log)
-        table = ScannedTable(*parts, is_large, limit, text, model, cohort, unmatched)
+        table = ScannedTable(*parts, is_large, limit, text, cohort, unmatched)
         if not table.orders_levels:
             return table
         return table._replace(declarations=list_declarations(blocks, layout, stats))
 
     if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
         table = build(*scan_rows(blocks, config, layout, limit))
-        if is_format_1 and not any(block.file.is_converted for block in blocks):
+        if is_guessed and not any(block.file.is_converted for block in blocks):
             for fault in _list_faults_of_format_1(table):
-                format_1.warn(log, fault)
+                old_formats.warn(log, fault)
         return table
 
     def scan() -> tuple[HeldOutSplit, TableStats]:
@@ -339,8 +333,7 @@ def scan_table(
 
     # The batch size does not affect the result and is excluded from the key.
     form = "hashed" if limit == HASHED else has_codes
-    rules = is_format_1, format_2.applies_to(config), is_exact
-    settings = replace(config, batch=1), loss, rules, form
+    settings = replace(config, batch=1), loss, blocks[0].file.rules, is_exact, form
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
     return build(HeldOutSplit(*split_fields), TableStats(*stats_fields), is_large=True)
@@ -349,8 +342,9 @@ def scan_table(
 def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:
     """Compares a table of format 1 with the same files, read by the current rules."""
     try:
-        with format_1.activate(False):
-            new = scan_table(old.config, old.root, old.loss, no_log)
+        new = scan_table(
+            old.config, ReadOptions(old.options.root, loss=old.options.loss)
+        )
     except DataError as error:
         yield f"it accepts what a new run would refuse ({error})"
         return
@@ -363,8 +357,3 @@ def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:
     for column, before, now in zip(columns, *names, strict=False):
         if len(before) != len(now):
             yield f"`{column}` has {len(before):,} values instead of {len(now):,}"
-
-
-def lists_to_tuples(value: Any) -> Any:
-    """Recursively restores the tuples that a JSON round trip turned into lists."""
-    return tuple(map(lists_to_tuples, value)) if isinstance(value, list) else value

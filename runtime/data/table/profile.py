@@ -7,7 +7,7 @@ from collections import Counter
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.runtime.data.limits import RowTally
+from diamond.runtime.data.row_tally import RowTally
 from diamond.runtime.data.table.columns import read_numbers
 from diamond.runtime.data.table.conditions import mark_gaps
 from diamond.runtime.data.table.open import ScannedTable

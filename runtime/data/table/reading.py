@@ -17,10 +17,9 @@ from diamond.dsl.diagnostics.wording import did_you_mean, shorten
 from diamond.dsl.vocabulary.arguments import is_listed
 from diamond.dsl.vocabulary.cohort import Within
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.losses import Loss
-from diamond.runtime.data.dataset import LogFn, fold_name
+from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.site_data import get_columns
-from diamond.runtime.data.table import format_1
 from diamond.runtime.data.table.cells import FORMS, ColumnType, is_text
 from diamond.runtime.data.table.columns import (
     choose_labels,
@@ -68,22 +67,20 @@ class Reading(NamedTuple):
     is_described: bool = False
 
 
-def open_table(
-    config: Table, root: Path, loss: Loss, log: LogFn
-) -> tuple[list[RowBlock], Reading]:
+def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Reading]:
     """Opens the files of a table, as blocks that give each column in its type.
 
     Raises:
         DataError: If a file is unreadable, or a value is invalid or ambiguous.
     """
+    root, loss, log = options.root, options.loss, options.log
     roles = list_roles(config) | ({"target": config.target} if config.target else {})
     if config.key is not None:
         roles["key"] = config.key
     tested = [condition.column for condition in config.where]
     named = (*tested, *roles.values(), *config.inputs, *config.categories)
     spelled = [name for name in named if "*" not in name]
-    hints = _make_hints(config, spelled)
-    hints = hints._replace(is_format_1=format_1.applies_to(config))
+    hints = _make_hints(config, spelled)._replace(rules=options.rules.narrow(config))
     blocks = open_blocks(root, config.files, log, hints)
     if not blocks:
         raise DataError(f"the files of `{config.files}` have no rows")
@@ -93,7 +90,7 @@ def open_table(
         if overlap := paths.intersection(block.file.path for block in held_out):
             raise DataError(f"{min(overlap)} is in both `files` and `held_out`")
         blocks += held_out
-    if hints.is_format_1:
+    if hints.rules.guesses_types:
         if get_columns(config):
             raise DataError("this run is too old for --site-data: start another")
         require_columns(blocks, select_columns(named, list_columns(blocks)))

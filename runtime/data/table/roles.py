@@ -16,11 +16,18 @@ from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.sums import get_terms
 from diamond.dsl.vocabulary.transforms import Log
-from diamond.runtime.data.dataset import CLUSTER, EVENT, OFFSET, Batch, fold_name
+from diamond.runtime.data.dataset import (
+    CLUSTER,
+    EVENT,
+    OFFSET,
+    Batch,
+    fold_name,
+    format_value,
+)
 from diamond.runtime.data.table.cells import MISSING_WORDS
 from diamond.runtime.data.table.columns import Floats, read_numbers, read_strings
 from diamond.runtime.data.table.source import RowBlock, count_rows
-from diamond.runtime.data.table.values import format_value, select_names
+from diamond.runtime.data.table.values import select_names
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.failures import DataError
 

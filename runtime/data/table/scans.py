@@ -1,23 +1,113 @@
-"""Validates the statistics of a table that another site has sent.
+"""A table's *scan*: its columns and their statistics, as a site tells them to others.
 
-A *scan* is the pair `(ColumnLayout, TableStats)` after a JSON round trip. A third entry
-has the keys of `find_unmatched` and the orders that files declare, and a fourth the
-`Profile`. Stored scans may lack both.
-This module does not import pyarrow, which a coordinator without data need not have.
+A scan is sent and stored as nested JSON lists, so the order of the fields of these
+classes must not change. `check_scan` validates the JSON of another site, and `to_scan`
+gives names to its parts. This module does not import pyarrow, which a coordinator
+without data need not have.
 """
 
 import itertools
-import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.runtime.data.dataset import fold_name
+from diamond.runtime.data.source import ScanFormat
 from diamond.runtime.storage.untrusted_json import check_count, check_type
 
 # Features and weights are read as float32, which also bounds their sums.
 MAX_VALUE = 3.5e38
 MAX_SUM = 1e100
+
+
+class ColumnLayout(NamedTuple):
+    """The columns that form a table's examples.
+
+    It is saved as a JSON list, so the order of the fields must not change.
+
+    Attributes:
+        numbers: Names of the numeric input columns, scalar or vector-valued.
+        widths: Vector length of each of these columns, or 0 for a scalar column.
+        categories: Names of the input columns to one-hot encode.
+        target: Name of the target column, or "" if there is none.
+        has_classes: Whether the task is classification.
+        has_text_target: Whether the target values are strings.
+
+    Example:
+        >>> layout = ColumnLayout(("age", "scan"), (0, 3), (), "sick", True, False)
+        >>> layout.numeric_width, layout.find_column(2)
+        (4, 'scan')
+    """
+
+    numbers: tuple[str, ...]
+    widths: tuple[int, ...]
+    categories: tuple[str, ...]
+    target: str
+    has_classes: bool
+    has_text_target: bool
+
+    @property
+    def numeric_width(self) -> int:
+        """Number of numeric features, counting each vector element."""
+        return sum(max(width, 1) for width in self.widths)
+
+    @property
+    def names(self) -> list[str]:
+        """The inputs and the target."""
+        return [*self.numbers, *self.categories, *filter(None, [self.target])]
+
+    def find_column(self, index: int) -> str:
+        """Returns the name of the column that provides numeric feature `index`."""
+        ends = np.cumsum([max(width, 1) for width in self.widths])
+        return self.numbers[int(np.searchsorted(ends, index, "right"))]
+
+
+class TableStats(NamedTuple):
+    """Mergeable statistics of a set of rows.
+
+    Fields that the table's settings do not need are empty. The tuple is saved as a JSON
+    list, so the order of the fields must not change.
+
+    Attributes:
+        num_rows: Number of rows, including held-out rows.
+        num_train: Number of training rows.
+        counts: Number of finite training values of each numeric feature. For a model
+            that learns by sums it is their weight, and the moments are weighted too.
+        means: Training mean of each numeric feature.
+        sum_squares: Sum of squared deviations from that mean.
+        categories: Ordered distinct values of each categorical column.
+        target_counts: Ordered pairs of a target value and its number of training rows.
+        total_weight: Sum of the example weights of the training rows.
+    """
+
+    num_rows: int
+    num_train: int
+    counts: tuple[float, ...] = ()
+    means: tuple[float, ...] = ()
+    sum_squares: tuple[float, ...] = ()
+    categories: tuple[tuple[str, ...], ...] = ()
+    target_counts: tuple[tuple[Any, int], ...] = ()
+    total_weight: float = 0.0
+
+    @property
+    def stddevs(self) -> NDArray[np.float64]:
+        """Population standard deviation of each numeric feature."""
+        return np.asarray(np.sqrt(np.array(self.sum_squares) / np.array(self.counts)))
+
+
+class Remarks(NamedTuple):
+    """What a site says of the values that the scheme or its own files name.
+
+    Attributes:
+        unmatched: The keys of `find_unmatched`, for values that the site lacks.
+        declarations: The orders of values that its files declare.
+    """
+
+    unmatched: Sequence[int] = ()
+    declarations: Sequence[Any] = ()
 
 
 class Profile(NamedTuple):
@@ -28,11 +118,31 @@ class Profile(NamedTuple):
         scales: The winsorized mean and standard deviation, rounded, unless withheld.
     """
 
-    gaps: dict[str, int | None]
-    scales: dict[str, list[float]]
+    gaps: Mapping[str, int | None] = {}
+    scales: Mapping[str, Sequence[float]] = {}
 
 
-def list_measured(layout: Any, exposure: str | None) -> list[str]:
+class Scan(NamedTuple):
+    """All that a site tells of its table. A stored scan may lack the last two parts."""
+
+    layout: ColumnLayout
+    stats: TableStats
+    remarks: Remarks = Remarks()
+    profile: Profile = Profile()
+
+
+def to_scan(value: Any) -> Scan:
+    """Returns a scan's JSON, or a scan, as a `Scan`."""
+    parts = zip(Scan.__annotations__.values(), lists_to_tuples(value), strict=False)
+    return Scan(*(kind(*part) for kind, part in parts))
+
+
+def lists_to_tuples(value: Any) -> Any:
+    """Recursively restores the tuples that a JSON round trip turned into lists."""
+    return tuple(map(lists_to_tuples, value)) if isinstance(value, list) else value
+
+
+def list_measured(layout: ColumnLayout, exposure: str | None) -> list[str]:
     """Returns the columns that have a unit."""
     widths = zip(layout.numbers, layout.widths, strict=True)
     roles = "" if layout.has_classes else layout.target, exposure
@@ -87,41 +197,51 @@ def check_scan(value: Any) -> None:
         raise ValueError(str(error)) from error
 
 
-def align_scan(scan: Any, layout: Any) -> list[Any]:
-    """Returns a scan's pair in the order and case of `layout`, if the names agree."""
-    (numbers, widths, categories, *rest), stats = scan[0], list(scan[1])
-    order, others = _find_order(numbers, layout[0]), _find_order(categories, layout[2])
+def align_scan(scan: Scan, layout: ColumnLayout) -> Scan:
+    """Returns a scan in the order and case of `layout`, if the names agree."""
+    own, stats = scan.layout, scan.stats
+    order = _find_order(own.numbers, layout.numbers)
+    others = _find_order(own.categories, layout.categories)
     if order is None or others is None:
-        return list(scan[:2])
-    ends = [0, *itertools.accumulate(max(width, 1) for width in widths)]
-    for field in (2, 3, 4):  # the moments
-        stats[field] = [x for i in order for x in stats[field][ends[i] : ends[i + 1]]]
-    stats[5] = [stats[5][i] for i in others]
-    return [[layout[0], [widths[i] for i in order], layout[2], *rest], stats]
+        return scan
+    ends = [0, *itertools.accumulate(max(width, 1) for width in own.widths)]
+    counts, means, sum_squares = (
+        tuple(x for i in order for x in values[ends[i] : ends[i + 1]])
+        for values in (stats.counts, stats.means, stats.sum_squares)
+    )
+    stats = stats._replace(counts=counts, means=means, sum_squares=sum_squares)
+    stats = stats._replace(categories=tuple(stats.categories[i] for i in others))
+    own = own._replace(numbers=layout.numbers, categories=layout.categories)
+    own = own._replace(widths=tuple(own.widths[i] for i in order))
+    return scan._replace(layout=own, stats=stats)
 
 
-def compare_layouts(scan: Any, layout: Any, other_site: int) -> str | None:
-    """Returns why a scan lacks another site's `layout`, to follow "site N", or None."""
-    own, other = _describe_roles(scan[0]), _describe_roles(layout)
+def compare_layouts(value: Any, other_value: Any, other_site: int) -> str | None:
+    """Returns why a scan lacks another site's columns, to follow "site N", or None."""
+    scan, layout = to_scan(value), to_scan(other_value).layout
+    own, other = _describe_roles(scan.layout), _describe_roles(layout)
     for name in own | other:
         if own.get(name) != other.get(name):
             has, expected = (x.get(name, "absent") for x in (own, other))
             advice = (
                 "name the common columns in `inputs` and `categories`, or give its name"
             )
-            if name == fold_name(layout[3]):
+            if name == fold_name(layout.target):
                 advice = "set `target_type`, or give its codes"
             return escape_text(
                 f"differs in the column `{name}`, which is {has} there and {expected} "
                 f"at site {other_site}: {advice} in the site's description of its data "
                 "(--site-data)"
             )
-    if json.dumps(align_scan(scan, layout)[0]) != json.dumps(layout):
+    if align_scan(scan, layout).layout != layout:
         return f"spells its columns unlike site {other_site}: name each in the scheme"
     return None
 
 
-def _describe_roles(layout: Any) -> dict[str, str]:
+TABLE_SCANS = ScanFormat(check_scan, compare_layouts)
+
+
+def _describe_roles(layout: ColumnLayout) -> dict[str, str]:
     numbers, widths, categories, target, has_classes, has_text = layout
     roles = dict.fromkeys(categories, "a category")
     for name, width in zip(numbers, widths, strict=True):

@@ -3,7 +3,7 @@
 import functools
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,29 +12,40 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.partition import ByColumn, Partition
+from diamond.dsl.vocabulary.partition import ByColumn
+from diamond.dsl.vocabulary.roles import is_masked
+from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.tables import term_name
-from diamond.runtime.data.dataset import LogFn, format_numbering, no_log
+from diamond.runtime.data.dataset import Dataset, LogFn, format_numbering, no_log
 from diamond.runtime.data.flow import Flow, make_flow
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.partition import partition_dataset
 from diamond.runtime.data.sampling import Integers
-from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.source import OpenSite, Source
 from diamond.runtime.data.table.columns import read_strings
 from diamond.runtime.data.table.digests import load_or_compute
 from diamond.runtime.data.table.examples import choose_class_encoding
-from diamond.runtime.data.table.layout import ColumnLayout
-from diamond.runtime.data.table.moments import pool_scans
-from diamond.runtime.data.table.open import ScannedTable, lists_to_tuples, scan_table
+from diamond.runtime.data.table.moments import pool_stats
+from diamond.runtime.data.table.open import ScannedTable, scan_table
 from diamond.runtime.data.table.profile import make_profile
 from diamond.runtime.data.table.roles import mark_names
-from diamond.runtime.data.table.scans import Profile, align_scan, compare_layouts
-from diamond.runtime.data.table.stats import TableStats, merge_stats
+from diamond.runtime.data.table.scans import (
+    ColumnLayout,
+    Profile,
+    Remarks,
+    Scan,
+    TableStats,
+    align_scan,
+    compare_layouts,
+    to_scan,
+)
+from diamond.runtime.data.table.stats import merge_stats
 from diamond.runtime.failures import DataError
 
 MAX_LISTED_SITES = 8
 
 
-def disclose(table: ScannedTable, is_private: bool = False) -> tuple[Any, ...]:
+def disclose(table: ScannedTable) -> Scan:
     """Returns what other sites need of this table to encode their rows alike.
 
     Raises:
@@ -47,85 +58,101 @@ def disclose(table: ScannedTable, is_private: bool = False) -> tuple[Any, ...]:
         targets = (0.0, 0.5, 1.0)  # says no more than that
     elif len(targets) > 2:  # Fewer may be what other sites make valid.
         # Whether a class index is plausible depends on the rows of all sites.
-        choose_class_encoding(table.layout.target, targets, table.loss, sys.maxsize)
+        choose_class_encoding(
+            table.layout.target, targets, table.options.loss, sys.maxsize
+        )
     # Others need only know whether a class is trained on, to warn if none does.
     counts = dict(table.stats.target_counts)
     is_trained = tuple((each, min(counts.get(each, 1), 1)) for each in targets)
-    scan = table.layout, table.stats._replace(target_counts=is_trained)
-    remarks = list(table.unmatched), table.declarations
-    if is_private:  # The columns' means would have no noise.
-        return *scan, remarks, Profile({}, {})
+    stats = table.stats._replace(target_counts=is_trained)
+    scan = Scan(table.layout, stats, Remarks(list(table.unmatched), table.declarations))
+    if table.options.is_private:  # The columns' means would have no noise.
+        return scan
     if not table.is_large:
-        return *scan, remarks, make_profile(table)
+        return scan._replace(profile=make_profile(table))
     key = table.config, table.layout, table.stats, table.reading, table.min_rows
     measure = functools.partial(make_profile, table)
-    return *scan, remarks, load_or_compute(table.root, table.blocks, key, measure)
+    profile = load_or_compute(table.options.root, table.blocks, key, measure)
+    return scan._replace(profile=Profile(*profile))
 
 
-def adopt_columns(table: ScannedTable, scans: Sequence[Any]) -> ScannedTable:
+def agree(
+    scheme: Scheme,
+    tables: Mapping[int, ScannedTable],
+    values: Sequence[Any],
+    is_whole: bool,
+) -> OpenSite:
+    """Returns a function that opens a site's table with the statistics of all sites.
+
+    See `Source` for the arguments.
+    """
+    scans = {site: to_scan(value) for site, value in enumerate(values) if value}
+    layout = scans[min(scans)].layout
+    tables = {site: _adopt_columns(table, layout) for site, table in tables.items()}
+    stats = _merge_sites(tables[min(tables)], scans, is_whole, is_masked(scheme))
+
+    def open_site(site: int, log: LogFn) -> Dataset:
+        table = tables[site]
+        for error in table.unmatched.values():  # The site may spell a value otherwise.
+            table.options.log(f"warning: at site {site}, {error}")
+        return table.open(log, stats)
+
+    return open_site
+
+
+def _adopt_columns(table: ScannedTable, layout: ColumnLayout) -> ScannedTable:
     """Returns a table with its columns in the order and case of the first site's."""
-    layout = ColumnLayout(*lists_to_tuples(next(filter(None, scans))[0]))
-    aligned, _ = lists_to_tuples(align_scan((table.layout, table.stats), layout))
+    aligned = align_scan(Scan(table.layout, table.stats), layout).layout
     if table.layout == layout or aligned != layout:
         return table
     inputs = *layout.numbers, *layout.categories
     config = replace(table.config, inputs=inputs, categories=layout.categories)
-    again = scan_table(config, table.root, table.loss, no_log, table.model)
-    return again._replace(min_rows=table.min_rows, is_withheld=table.is_withheld)
+    again = scan_table(config, replace(table.options, log=no_log))
+    return again._replace(
+        options=table.options, min_rows=table.min_rows, is_withheld=table.is_withheld
+    )
 
 
-def merge_sites(
-    table: ScannedTable,
-    scans: Sequence[Any],
-    *,
-    is_whole: bool,
-    is_masked: bool = False,
+def _merge_sites(
+    table: ScannedTable, scans: Mapping[int, Scan], is_whole: bool, is_masked: bool
 ) -> TableStats:
     """Merges the statistics of all sites.
 
     Args:
-        table: That of a local site.
-        scans: Each site's result of `disclose`, possibly after a JSON round trip, or
-            None for a site that takes no part.
-        is_whole: Whether each site has sent its own.
+        table: The table of a local site.
+        scans: The scan of each site that takes part.
+        is_whole: Whether each site has sent its own scan.
         is_masked: Whether to add up the moments as masked sums do, for the same bits.
 
     Raises:
         DataError: If the sites have different columns, or none has a stated value.
     """
-    present = {site: scan for site, scan in enumerate(scans) if scan}
-    first_site = min(present)
-    first_layout = lists_to_tuples(present[first_site][0])
+    first_site = min(scans)
     site_stats, declarations, unmatched = [], list[Any](), table.unmatched
-    for site, scan in present.items():
-        if difference := compare_layouts(scan, first_layout, first_site):
+    for site, scan in scans.items():
+        if difference := compare_layouts(scan, scans[first_site], first_site):
             raise DataError(f"site {site} {difference}")
-        _, stats = lists_to_tuples(align_scan(scan, first_layout))
-        site_stats.append(TableStats._make(stats))
-        if bool(site_stats[-1].counts) != bool(table.stats.counts):
+        site_stats.append(align_scan(scan, scans[first_site].layout).stats)
+        if bool(scan.stats.counts) != bool(table.stats.counts):
             raise DataError(f"site {site} sent other statistics than are needed")
-        lacks, declared = scan[2] if len(scan) > 2 else ((), ())
-        unmatched = {key: error for key, error in unmatched.items() if key in lacks}
-        declarations += declared
+        unmatched = {k: x for k, x in unmatched.items() if k in scan.remarks.unmatched}
+        declarations += scan.remarks.declarations
     merged = functools.reduce(merge_stats, site_stats)
     if is_masked:
-        _, totals = lists_to_tuples(pool_scans([*present.values()])[0][:2])
+        totals = pool_stats([*scans.values()])
         names = "counts", "means", "sum_squares", "total_weight"
-        merged = merged._replace(
-            **{x: getattr(TableStats._make(totals), x) for x in names}
-        )
+        merged = merged._replace(**{name: getattr(totals, name) for name in names})
     pooled = table._replace(
-        stats=merged,
-        declarations=declarations,
-        unmatched=unmatched,
+        stats=merged, declarations=declarations, unmatched=unmatched
     )
     return pooled.settle_stats(is_whole=is_whole)
 
 
-def partition_table(
-    table: ScannedTable, partition: Partition, num_sites: int, seed: int, log: LogFn
-) -> SiteDataset:
-    """Loads a table into memory and splits its rows among the sites."""
+def open_whole(table: ScannedTable, options: ReadOptions, num_sites: int) -> Dataset:
+    """Opens a table, and deals its rows to sites if the options have a partition."""
+    partition, log = options.partition, options.log
+    if partition is None:
+        return table.open(log)
     if table.is_large:
         raise DataError(
             f"`partition = {term_name(partition)}` cannot split a table that is large "
@@ -143,7 +170,7 @@ def partition_table(
             )
         log("site " + format_numbering(values, "has", MAX_LISTED_SITES))
     data = partition_dataset(
-        table.open_in_memory(seed, log), partition, num_sites, site_of_row
+        table.open_in_memory(log), partition, num_sites, site_of_row
     )
     if table.roles.clusters:
         _check_clusters(table.config, np.concatenate(table.roles.clusters), data)
@@ -151,6 +178,9 @@ def partition_table(
         return data
     flow = _count_flows(table, data, values)
     return replace(data, fingerprint=replace(data.fingerprint, flow=flow))
+
+
+TABLES = Source(scan_table, open_whole, disclose, agree)
 
 
 def _factorize_column(table: ScannedTable, name: str) -> tuple[list[str], Integers]:

@@ -21,6 +21,7 @@ import pyarrow as pa
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.site_data import SiteColumn
 from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.old_formats import CURRENT, Rules
 from diamond.runtime.data.paths import (
     find_files,
     stat_file,
@@ -76,7 +77,7 @@ class TableFile(NamedTuple):
         is_converted: Whether `reader` reads a converted part.
         aliases: The file's own spelling of each column. Empty if all are the same.
         types: How the columns in use are read.
-        is_format_1: Whether it is read for a run of format 1.
+        rules: Those of the format in which the run began, as they apply to the table.
         is_exact: Whether it is read for learning by sums: in float64, and in pieces.
         sheet_rows: The number of each row in its sheet, if the file is a workbook.
         described: The columns whose name, codes or unit a site has described.
@@ -91,7 +92,7 @@ class TableFile(NamedTuple):
     is_converted: bool = False
     aliases: Mapping[str, str] = {}
     types: Mapping[str, ColumnType] = {}
-    is_format_1: bool = False
+    rules: Rules = CURRENT
     is_exact: bool = False
     sheet_rows: Sequence[int] = ()
     described: Mapping[str, SiteColumn] = {}
@@ -100,6 +101,11 @@ class TableFile(NamedTuple):
     def dtype(self) -> type[np.floating[Any]]:
         """The type in which numbers are read."""
         return np.float64 if self.is_exact else np.float32
+
+    @property
+    def has_cohort(self) -> bool:
+        """Whether it is read for sums, where weights and gaps decide on the rows."""
+        return self.is_exact and not self.rules.lacks_cohorts
 
     @property
     def is_csv(self) -> bool:
@@ -279,7 +285,7 @@ def open_blocks(
         matches = map(PARTITION_DIR.fullmatch, path.relative_to(root).parent.parts)
         constants = {match[1]: _parse_value(match[2]) for match in matches if match}
         for name, value in constants.items():
-            if value.as_py() == HIVE_NULL and not hints.is_format_1:
+            if value.as_py() == HIVE_NULL and not hints.rules.guesses_types:
                 constants[name] = pa.scalar(None)
         with as_data_error(f"{path} cannot be read as {ending[1:]}", READ_ERRORS):
             if ending in READERS:
@@ -302,7 +308,7 @@ def open_blocks(
         ]
 
     opened = itertools.chain.from_iterable(map_in_threads(open_file, paths))
-    files = (file._replace(is_format_1=hints.is_format_1) for file in opened)
+    files = (file._replace(rules=hints.rules) for file in opened)
     return [
         RowBlock(file, position, num_rows, is_held_out)
         for file in files

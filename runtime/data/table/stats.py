@@ -18,7 +18,6 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.data import format_2
 from diamond.runtime.data.sampling import make_fast_permutation
 from diamond.runtime.data.table.columns import (
     ColumnKind,
@@ -28,8 +27,9 @@ from diamond.runtime.data.table.columns import (
     read_strings,
     read_times,
 )
-from diamond.runtime.data.table.layout import MAX_CLASSES, ColumnLayout
+from diamond.runtime.data.table.layout import MAX_CLASSES, read_features
 from diamond.runtime.data.table.pieces import iter_pieces
+from diamond.runtime.data.table.scans import ColumnLayout, TableStats
 from diamond.runtime.data.table.source import RowBlock, count_rows, map_in_threads
 from diamond.runtime.failures import DataError
 
@@ -54,39 +54,6 @@ class HeldOutSplit(NamedTuple):
 
     counts: tuple[int, ...] = ()
     threshold: float | None = None
-
-
-class TableStats(NamedTuple):
-    """Mergeable statistics of a set of rows.
-
-    Fields that the table's settings do not need are empty. The tuple is saved as a JSON
-    list, so the order of the fields must not change.
-
-    Attributes:
-        num_rows: Number of rows, including held-out rows.
-        num_train: Number of training rows.
-        counts: Number of finite training values of each numeric feature. For a model
-            that learns by sums it is their weight, and the moments are weighted too.
-        means: Training mean of each numeric feature.
-        sum_squares: Sum of squared deviations from that mean.
-        categories: Ordered distinct values of each categorical column.
-        target_counts: Ordered pairs of a target value and its number of training rows.
-        total_weight: Sum of the example weights of the training rows.
-    """
-
-    num_rows: int
-    num_train: int
-    counts: tuple[float, ...] = ()
-    means: tuple[float, ...] = ()
-    sum_squares: tuple[float, ...] = ()
-    categories: tuple[tuple[str, ...], ...] = ()
-    target_counts: tuple[tuple[Any, int], ...] = ()
-    total_weight: float = 0.0
-
-    @property
-    def stddevs(self) -> NDArray[np.float64]:
-        """Population standard deviation of each numeric feature."""
-        return np.asarray(np.sqrt(np.array(self.sum_squares) / np.array(self.counts)))
 
 
 def split_rows(blocks: Sequence[RowBlock], config: Table) -> HeldOutSplit:
@@ -135,7 +102,7 @@ def read_split_keys(block: RowBlock, config: Table) -> NDArray[np.float64]:
             )
         if config.group:
             return hash_values(column)
-        return read_times(column, has_unit=not block.file.is_format_1)
+        return read_times(column, has_unit=not block.file.rules.guesses_types)
 
 
 def make_held_out_mask(
@@ -179,7 +146,7 @@ def scan_rows(
 
     skipped = () if _needs_means(config) else layout.numbers
     columns = [n for n in (*layout.names, config.weight) if n and n not in skipped]
-    for_sums = blocks[0].file.is_exact and not format_2.applies_to(config)
+    for_sums = blocks[0].file.has_cohort
     width = len(columns) + (0 if skipped else layout.numeric_width)
 
     def scan(index: int) -> TableStats:
@@ -238,7 +205,7 @@ def _scan_block(
 ) -> TableStats:
     numbers = np.empty((0, 0), np.float64)
     if _needs_means(config):
-        numbers = layout.read_numbers(block)[is_train].astype(np.float64)
+        numbers = read_features(block, layout)[is_train].astype(np.float64)
     is_finite = np.isfinite(numbers)  # infinities are rejected later
     shares: NDArray[Any] = is_finite
     total_weight = 0.0

@@ -8,10 +8,10 @@ import pyarrow.compute as pc
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary.site_data import SiteColumn
+from diamond.runtime.data.dataset import format_value
 from diamond.runtime.data.table.cells import ColumnType, is_text
 from diamond.runtime.data.table.values import (
     Value,
-    format_value,
     list_meanings,
     normalize_value,
     parse_number,

@@ -31,11 +31,6 @@ def make_sort_key(name: str) -> tuple[bool, float, str, str]:
     return number is None, number or 0.0, fold_name(name), name
 
 
-def format_value(value: Value) -> str:
-    """Writes a value as a table would: `2`, and not `2.0`."""
-    return value if isinstance(value, str) else str(value).lower().removesuffix(".0")
-
-
 def list_meanings(name: str) -> set[Value | None]:
     """Returns the values that a name stands for: its text, number and date."""
     return {name, parse_number(name), MIDNIGHT.sub("", name)}

@@ -21,7 +21,7 @@ from diamond.dsl.vocabulary.phases import list_phases
 from diamond.runtime.data.flow import FLOW
 from diamond.runtime.data.sites import SiteDataset
 from diamond.runtime.data.table import moments
-from diamond.runtime.data.table.scans import check_scan, compare_layouts
+from diamond.runtime.data.table.scans import check_scan, compare_layouts, to_scan
 from diamond.runtime.data.table.wildcards import select_columns
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.federation import protocol
@@ -172,8 +172,8 @@ class DescribingLink:
     def _pool(self, scans: Sequence[Any]) -> list[Any]:
         for scan in scans:
             check_scan(scan)
-        own, layout = self._asked.header["value"], scans[0][0]
-        if difference := compare_layouts(moments.blank_scan(own), layout, 0):
+        own, layout = self._asked.header["value"], to_scan(scans[0]).layout
+        if difference := compare_layouts(own, scans[0], 0):
             raise PolicyError(f"this site {difference}")
         sums = moments.list_sums(own, layout)
         totals = self._add_up(sums)

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from diamond.runtime.data.table.scans import to_scan
 from diamond.runtime.federation.changes import RestartError
 from diamond.runtime.federation.expectations import Expected
 from diamond.runtime.federation.masks.keys import SEAL_WORDS, is_offer
@@ -40,7 +41,9 @@ def check_value(
         parse_words(value, len(answers[ROSTER]) * SEAL_WORDS)
     if kind == MOMENTS and MOMENTS not in answers:
         has_scans = has_table and SCAN in answers
-        num_sums = 1 + 3 * len(answers[SCAN][0][1][2]) if has_scans else 0
+        num_sums = (
+            1 + 3 * len(to_scan(answers[SCAN][0]).stats.counts) if has_scans else 0
+        )
         parse_words(value, num_sums * NUM_LIMBS + TAG_LIMBS)
 
 

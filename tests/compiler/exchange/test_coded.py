@@ -14,7 +14,8 @@ from diamond.compiler.program.program import ShardedBatch
 from diamond.dsl.cite import collect_citations
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_text
-from diamond.runtime.data.open import open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.reference.centralization.parameter_server import sample_stragglers
 from diamond.runtime.reference.coded import decode_gradients
@@ -46,7 +47,7 @@ NESTED = {
 
 def _compile(text, *overrides):
     scheme, _ = load_text(HEAD + text, overrides=overrides)
-    data = open_data(scheme.data, root=Path(), seed=0)
+    data = open_data(scheme.data, ReadOptions(Path()))
     return build_program(scheme, make_task(scheme, data), data.example_shapes()), data
 
 

@@ -11,7 +11,7 @@ from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.hlo import read_collectives
 from diamond.dsl.load import load_text
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 
 HOSTS = MeshAxis("host", 4)
 FAR = MeshAxis("host", 4, bandwidth=10e6, latency=0.03)

@@ -11,6 +11,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.parallelism.population import copy_member
 from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certify import CertificateError
@@ -31,7 +32,6 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.policy.sent_bytes import make_byte_counter
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.columns import MODEL, Images, images_at

@@ -31,7 +31,8 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.data import Digits
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.data import open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.models.layers import NORMS
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.losses import cross_entropy
@@ -197,7 +198,7 @@ def test_digits_are_learnt_as_well(model: Any) -> None:
     for precision in ("bf16", "fp32"):
         optimizer = Call("adam", (("lr", 0.01),))
         train = Train(optimizer=optimizer, precision=precision, steps=120)
-        data = open_data(Digits(batch=128), ".", 0, model)
+        data = open_data(Digits(batch=128), ReadOptions(".", model=model))
         task = make_task(Scheme("d", model, Digits(batch=128), train), data)
         reached[precision] = _trained(task, data, train.steps)
     assert reached["fp32"] > 0.93

@@ -12,7 +12,7 @@ from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.count_work import count_work
 from diamond.compiler.program.estimates import add_work
 from diamond.dsl.load import load_text
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 from tests.helpers.plans import parse_plan
 
 SQUARE = jax.ShapeDtypeStruct((4, 4), "float32")

@@ -9,7 +9,9 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.program.batches import find_local_rows, put_global_array
 from diamond.dsl.vocabulary import Digits, Text
-from diamond.runtime.data import LocalDataset, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import LocalDataset
+from diamond.runtime.data.options import ReadOptions
 
 
 class Elsewhere:
@@ -63,7 +65,7 @@ def test_a_share_is_put_where_the_whole_would_be(mesh, monkeypatch):
 
 @pytest.mark.parametrize("term", [Digits(batch=12), Text(batch=12)], ids=str)
 def test_shares_of_a_batch_are_the_batch(term):
-    data = open_data(term, Path(), seed=3)
+    data = open_data(term, ReadOptions(Path(), seed=3))
     whole = data.batch_at(150)
     shares = [
         LocalDataset(data, rows).batch_at(150) for rows in (slice(0, 5), slice(5, 12))

@@ -8,7 +8,7 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 
 HEAD = """\
 model mlp { width = 16; layers = 1 }

@@ -11,6 +11,7 @@ import diamond
 from diamond.compiler.step.task import EXAMPLE_INDICES, KEYS, NOISE_SCALES, WEIGHTS
 from diamond.runtime.devices import keep_precision
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.privacy.method import find_sampling
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.private import open_draws, open_private, write_private
@@ -83,7 +84,7 @@ def flatten(tree):
 
 def draw_full_batch(session):
     batch = open_draws(session).batch_at(0)
-    weight = session.sampling.num_devices / BATCH
+    weight = find_sampling(session).num_devices / BATCH
     return batch | {WEIGHTS: np.full_like(batch[WEIGHTS], weight)}
 
 
@@ -137,7 +138,7 @@ def test_an_empty_sample_gives_noise_of_sigma_clips(layout, num_groups):
     batch[WEIGHTS] = 0 * batch[WEIGHTS]
     noise = take_step(session, batch)
     # Each group divides by its share of the batch, and their mean is taken.
-    expected = session.sampling.find_sigma(0, 13) * CLIP / BATCH * num_groups**0.5
+    expected = find_sampling(session).find_sigma(0, 13) * CLIP / BATCH * num_groups**0.5
     assert flatten(noise).std() == pytest.approx(expected, rel=0.04)
     first, second = (x.ravel() for x in noise.values() if x.shape == (64, 64))
     assert abs(np.corrcoef(first, second)[0, 1]) < 0.1
@@ -184,7 +185,7 @@ def test_an_exchange_follows_the_reference(clauses, in_fp64):
     model = "mlp { width = 32; layers = 1 }"
     train = in_fp64.replace("sgd", "adam") if "onebit" in clauses else in_fp64
     session = open_private(write_private(HOSTS % clauses, model=model, train=train))
-    assert session.sampling.group_size == (
+    assert find_sampling(session).group_size == (
         4 if "=" not in clauses or "server" in clauses else 1
     )
     assert_follows_the_reference(session)
@@ -207,7 +208,7 @@ def test_no_codec_sees_which_device_of_a_group_had_a_row(clauses):
     model = "mlp { width = 64; layers = 1 }"
     layout = HOSTS.replace("4", "2; chip = 2") % clauses + "\nreplicas over chip { }"
     session = open_private(write_private(layout, model=model))
-    batch, room = draw_full_batch(session), session.sampling.room
+    batch, room = draw_full_batch(session), find_sampling(session).room
     order = np.r_[np.arange(room)[::-1], room : 2 * room]
     moved = {name: x[order] for name, x in batch.items()} | {KEYS: batch[KEYS]}
     first, second = (flatten(take_step(session, x)) for x in (batch, moved))

@@ -9,7 +9,7 @@ from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_source
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 from tests.dsl.diagnosing import diagnose
 
 BROKEN = Path(__file__).parents[2] / "broken"

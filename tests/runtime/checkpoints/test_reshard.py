@@ -8,10 +8,10 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.failures import SetupError
-from diamond.runtime.training.session import open_session
 
 HEAD = """\
 model mlp { width = 16; layers = 1 }

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.checkpoints.leaves import name_leaves
 from diamond.runtime.checkpoints.resize import find_per_replica_names, merge_replicas
 from diamond.runtime.failures import SetupError
-from diamond.runtime.training.session import open_session
 
 STEPS = 7
 HEAD = """\

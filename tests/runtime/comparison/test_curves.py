@@ -14,6 +14,7 @@ from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.program import Program
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.comparison.curves import (
     Spacing,
     Target,
@@ -26,7 +27,6 @@ from diamond.runtime.comparison.curves import (
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.training import session as sessions
 from diamond.runtime.training.metrics import extract_evaluations, read_records
-from diamond.runtime.training.session import open_session
 
 
 def load(replicas="", train="steps = 6", data=""):

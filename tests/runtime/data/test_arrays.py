@@ -14,6 +14,7 @@ from diamond.dsl.vocabulary.data import Arrays
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.blocks import BlockRows
+from diamond.runtime.data.options import ReadOptions
 
 X = np.arange(60, dtype=np.float64).reshape(20, 3)
 Y = np.arange(20, dtype=np.int64) % 4
@@ -25,7 +26,7 @@ def saved(root: Path, **arrays: Any) -> Arrays:
 
 
 def test_rows_stay_together(tmp_path: Path) -> None:
-    data = open_arrays(saved(tmp_path, x=X, y=Y), tmp_path, seed=0)
+    data = open_arrays(saved(tmp_path, x=X, y=Y), ReadOptions(tmp_path))
     seen = [data.batch_at(step) for step in range(4)] + [data.held_out()]
     for batch in seen:
         rows = batch["x"][:, 0] / 3
@@ -36,22 +37,20 @@ def test_rows_stay_together(tmp_path: Path) -> None:
 
 def test_large_inputs_are_told(tmp_path: Path) -> None:
     notes: list[str] = []
-    open_arrays(saved(tmp_path, x=X, y=Y), tmp_path, seed=0, log=notes.append)
+    open_arrays(saved(tmp_path, x=X, y=Y), ReadOptions(tmp_path, log=notes.append))
     assert notes == [
         "`x` of d.npz ranges from 0 to 59: use the same scale for new inputs"
     ]
-    open_arrays(saved(tmp_path, x=X / 9, y=Y), tmp_path, seed=0, log=notes.append)
+    open_arrays(saved(tmp_path, x=X / 9, y=Y), ReadOptions(tmp_path, log=notes.append))
     open_arrays(
         saved(tmp_path, x=X.astype(int), y=X.astype(int)),
-        tmp_path,
-        seed=0,
-        log=notes.append,
+        ReadOptions(tmp_path, log=notes.append),
     )
     assert len(notes) == 1
 
 
 def test_types_are_those_that_jax_uses(tmp_path: Path) -> None:
-    data = open_arrays(saved(tmp_path, x=X, y=Y), tmp_path, seed=0)
+    data = open_arrays(saved(tmp_path, x=X, y=Y), ReadOptions(tmp_path))
     batch, shapes = data.batch_at(0), data.example_shapes()
     assert (batch["x"].dtype, batch["y"].dtype) == (np.float32, np.int32)
     for name, array in batch.items():
@@ -64,7 +63,7 @@ def test_two_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: int) 
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", X[:, :2])
     term = Arrays(file="x.npy", targets="y.npy", batch=5)
-    data = open_arrays(term, tmp_path, seed=0)
+    data = open_arrays(term, ReadOptions(tmp_path))
     assert isinstance(data.arrays["x"], np.ndarray if whole else BlockRows)
     assert not isinstance(data.arrays["x"], np.memmap)
     batch = data.batch_at(0)
@@ -75,7 +74,7 @@ def test_two_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: int) 
 def test_a_small_file_that_is_cut_short_is_in_memory(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", X)
     term = Arrays(file="x.npy", targets="x.npy", batch=5)
-    data = open_arrays(term, tmp_path, seed=0)
+    data = open_arrays(term, ReadOptions(tmp_path))
     before = data.batch_at(0)["x"]
     os.truncate(tmp_path / "x.npy", 10)
     assert (tmp_path / "x.npy").stat().st_size == 10
@@ -90,10 +89,10 @@ def test_classes_of_a_large_file_are_counted(
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", Y)
     term = Arrays(file="x.npy", targets="y.npy", batch=5)
-    assert open_arrays(term, tmp_path, seed=0).num_classes == 4
+    assert open_arrays(term, ReadOptions(tmp_path)).num_classes == 4
     np.save(tmp_path / "y.npy", Y - 1)
     with pytest.raises(DataError, match="range from -1 to 2"):
-        open_arrays(term, tmp_path, seed=0)
+        open_arrays(term, ReadOptions(tmp_path))
 
 
 def test_columns_of_a_large_file_are_rows_all_the_same(
@@ -103,24 +102,24 @@ def test_columns_of_a_large_file_are_rows_all_the_same(
     np.save(tmp_path / "x.npy", np.asfortranarray(X))
     np.save(tmp_path / "y.npy", X)
     term = Arrays(file="x.npy", targets="y.npy", batch=5)
-    batch = open_arrays(term, tmp_path, seed=0).batch_at(0)
+    batch = open_arrays(term, ReadOptions(tmp_path)).batch_at(0)
     np.testing.assert_array_equal(batch["x"], batch["y"])
 
 
 def test_tokens_count_inputs_too(tmp_path: Path) -> None:
     x = np.arange(60).reshape(6, 10)
     term = saved(tmp_path, x=x, y=np.zeros_like(x))
-    assert open_arrays(term, tmp_path, seed=0).num_classes == 60
+    assert open_arrays(term, ReadOptions(tmp_path)).num_classes == 60
 
 
 def test_digests_are_of_the_files(tmp_path: Path) -> None:
     term = saved(tmp_path, x=X, y=Y)
-    first = open_arrays(term, tmp_path, seed=0).fingerprint.digests
+    first = open_arrays(term, ReadOptions(tmp_path)).fingerprint.digests
     digest = hashlib.sha256((tmp_path / "d.npz").read_bytes()).hexdigest()
     assert first == {"data contents of d.npz": digest}
-    assert open_arrays(term, tmp_path, seed=1).fingerprint.digests == first
+    assert open_arrays(term, ReadOptions(tmp_path, seed=1)).fingerprint.digests == first
     saved(tmp_path, x=X + 1, y=Y)
-    assert open_arrays(term, tmp_path, seed=0).fingerprint.digests != first
+    assert open_arrays(term, ReadOptions(tmp_path)).fingerprint.digests != first
 
 
 @pytest.mark.parametrize(
@@ -154,7 +153,7 @@ def test_unfit_arrays_are_refused(
     tmp_path: Path, arrays: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(DataError, match=message):
-        open_arrays(saved(tmp_path, **arrays), tmp_path, seed=0)
+        open_arrays(saved(tmp_path, **arrays), ReadOptions(tmp_path))
 
 
 class Bomb:
@@ -182,11 +181,11 @@ def test_pickles_and_junk_are_refused_unread(tmp_path: Path, name: str) -> None:
     ):
         path.write_bytes(content)
         with pytest.raises(DataError, match=name):
-            open_arrays(term, tmp_path, seed=0)
+            open_arrays(term, ReadOptions(tmp_path))
     np.save(tmp_path / "d.npy", np.array([Bomb(fuse)], object), allow_pickle=True)
     (tmp_path / "d.npy").replace(path)
     with pytest.raises(DataError, match=name):
-        open_arrays(term, tmp_path, seed=0)
+        open_arrays(term, ReadOptions(tmp_path))
     assert not fuse.exists()
 
 
@@ -195,40 +194,40 @@ def test_a_file_shorter_than_its_header_says_is_refused(tmp_path: Path) -> None:
     content = (tmp_path / "x.npy").read_bytes()
     (tmp_path / "x.npy").write_bytes(content[:-8])
     with pytest.raises(DataError, match=r"x\.npy cannot be read"):
-        open_arrays(Arrays(file="x.npy", targets="x.npy"), tmp_path, seed=0)
+        open_arrays(Arrays(file="x.npy", targets="x.npy"), ReadOptions(tmp_path))
 
 
 def test_inputs_alone_ask_for_the_targets(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", X)
     with pytest.raises(DataError, match=r'with `targets = "FILE\.npy"`, not "y"'):
-        open_arrays(Arrays(file="x.npy", batch=5), tmp_path, seed=0)
+        open_arrays(Arrays(file="x.npy", batch=5), ReadOptions(tmp_path))
 
 
 def test_npy_files_are_searched_for_nan_too(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", np.where(X == 40, np.nan, X))
     np.save(tmp_path / "y.npy", Y)
     with pytest.raises(DataError, match=r"x\.npy contains nan in row 13"):
-        open_arrays(Arrays("x.npy", batch=5, targets="y.npy"), tmp_path, seed=0)
+        open_arrays(Arrays("x.npy", batch=5, targets="y.npy"), ReadOptions(tmp_path))
 
 
 def test_other_files_are_refused(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text("1,2")
     with pytest.raises(DataError, match="`x` is neither"):
-        open_arrays(Arrays(file="x"), tmp_path, seed=0)
+        open_arrays(Arrays(file="x"), ReadOptions(tmp_path))
     with pytest.raises(DataError, match=r"neither a \.npz nor a \.npy file"):
-        open_arrays(Arrays(file="x.csv", targets="x.csv"), tmp_path, seed=0)
+        open_arrays(Arrays(file="x.csv", targets="x.csv"), ReadOptions(tmp_path))
 
 
 def test_a_file_is_held_out(tmp_path: Path) -> None:
     term = replace(saved(tmp_path, x=X, y=Y), held_out="others.npz")
     np.savez(tmp_path / "others.npz", x=-X[1:4], y=Y[1:4])
-    data = open_arrays(term, tmp_path, seed=0)
+    data = open_arrays(term, ReadOptions(tmp_path))
     np.testing.assert_array_equal(data.held_out()["x"], -X[1:4])
     seen = np.concatenate([data.batch_at(step)["x"][:, 0] for step in range(4)])
     assert sorted(seen) == X[:, 0].tolist()
     assert len(data.fingerprint.digests) == 2
     np.savez(tmp_path / "others.npz", x=X[:, :2], y=Y)
     with pytest.raises(DataError, match=r"rows of shape \[2\], but .* has \[3\]"):
-        open_arrays(term, tmp_path, seed=0)
+        open_arrays(term, ReadOptions(tmp_path))
     with pytest.raises(DataError, match="use two "):
-        open_arrays(replace(term, held_out="others.csv"), tmp_path, seed=0)
+        open_arrays(replace(term, held_out="others.csv"), ReadOptions(tmp_path))

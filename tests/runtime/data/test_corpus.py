@@ -15,6 +15,7 @@ import tokenizers
 
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import DataError
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.text import open_text
 
 TEXT = "Un mot.\nLe café était déjà fermé.\n"
@@ -30,7 +31,7 @@ def open_corpus(root, files, *, has_tokenizer=True, pattern="c/**/*", log=print)
     tokenizers.Tokenizer(model).save(str(root / "t.json"))
     tokenizer = "t.json" if has_tokenizer else None
     config = Text(files=pattern, tokenizer=tokenizer, held_out=0.0)
-    return open_text(config, root, 0, 4, log)
+    return open_text(config, ReadOptions(root, log=log), 4)
 
 
 def make_parquet():

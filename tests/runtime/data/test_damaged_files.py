@@ -22,7 +22,9 @@ import tokenizers
 from PIL import Image
 
 from diamond.dsl.vocabulary import Arrays, CrossEntropy, Images, Table, Text
-from diamond.runtime.data import DataError, Dataset, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError, Dataset
+from diamond.runtime.data.options import ReadOptions
 
 ROWS, BATCH = 160, 16
 TABLE = Table(files="t*.*", target="y", batch=BATCH)
@@ -161,8 +163,8 @@ def test_no_other_data_are_trained_on(
     folder.mkdir()
     other.mkdir()
     path, changed = write(folder, 0), write(other, 1)
-    calm = list(read_steps(open_data(term, folder, loss=CrossEntropy())))
-    data = open_data(term, folder, loss=CrossEntropy())
+    calm = list(read_steps(open_data(term, ReadOptions(folder, loss=CrossEntropy()))))
+    data = open_data(term, ReadOptions(folder, loss=CrossEntropy()))
     steps = read_steps(data)
     assert next(steps) == calm[0]
     damage(path, fault, changed)
@@ -174,7 +176,7 @@ def test_no_other_data_are_trained_on(
         assert path.name in str(error)
     # A later start names the file, or finds contents that no checkpoint fits.
     try:
-        again = open_data(term, folder, loss=CrossEntropy())
+        again = open_data(term, ReadOptions(folder, loss=CrossEntropy()))
     except DataError as error:
         assert path.name in str(error)
         return
@@ -191,7 +193,7 @@ def print_refusals(folder: Path) -> None:
     """Prints why each source cannot be opened, or nothing where it can."""
     for name, (term, _) in SOURCES.items():
         try:
-            open_data(term, folder / name, loss=CrossEntropy())
+            open_data(term, ReadOptions(folder / name, loss=CrossEntropy()))
             print()
         except DataError as error:
             print(error)

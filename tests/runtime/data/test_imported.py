@@ -8,8 +8,9 @@ from PIL import Image
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Images, Imported, Scheme, Table, Text
-from diamond.runtime.data import DataError, open_data
-from diamond.runtime.data.imported import Framing
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError
+from diamond.runtime.data.options import Framing, ReadOptions
 from diamond.runtime.data.pixels import decode_image
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
@@ -51,7 +52,7 @@ def test_the_folder_decides_size_crop_and_channels(tmp_path, photos):
         ("timm", "L", 2, 4),
     ]:
         write_model(tmp_path, library, len(mode))
-        x = open_data(TERM, tmp_path, model=MODEL).arrays["x"]
+        x = open_data(TERM, ReadOptions(tmp_path, model=MODEL)).arrays["x"]
         scaled = photos[0].convert(mode).resize((15, 11), Image.Resampling.BICUBIC)
         assert np.array_equal(
             x[0], np.atleast_3d(scaled)[top : top + 8, left : left + 8]
@@ -83,7 +84,7 @@ def test_a_sharp_edge_in_16_bits_does_not_wrap_around(tmp_path):
 def test_data_that_contradicts_the_folder_is_refused(tmp_path, term, message):
     write_model(tmp_path)
     with pytest.raises(DataError, match=message):
-        open_data(term, tmp_path, model=MODEL)
+        open_data(term, ReadOptions(tmp_path, model=MODEL))
 
 
 def test_the_default_size_gets_a_warning_if_it_is_written():
@@ -96,7 +97,7 @@ def test_the_default_size_gets_a_warning_if_it_is_written():
 def test_a_language_model_brings_its_tokenizer_and_context(tmp_path):
     imported.write_model(tmp_path / "model", "language")
     (tmp_path / "a.txt").write_text("film " * 500)
-    x = open_data(Text(1, "a.txt"), tmp_path, model=MODEL).batch_at(0)["x"]
+    x = open_data(Text(1, "a.txt"), ReadOptions(tmp_path, model=MODEL)).batch_at(0)["x"]
     assert x.tolist() == [[imported.WORDS.index("film")] * imported.LENGTH]
 
 
@@ -119,6 +120,6 @@ def test_pixels_equal_those_of_the_libraries(tmp_path, photos, resize):
     }
     for library, transform in transforms.items():
         write_model(tmp_path, library, resize=resize)
-        x = open_data(TERM, tmp_path, model=MODEL).arrays["x"]
+        x = open_data(TERM, ReadOptions(tmp_path, model=MODEL)).arrays["x"]
         expected = [transform(image.convert("RGB")).tolist() for image in photos]
         assert x.transpose(0, 3, 1, 2).tolist() == expected, library

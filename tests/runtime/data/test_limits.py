@@ -8,12 +8,12 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.checkpoints.identity import migrate_digests
-from diamond.runtime.data import DataError
-from diamond.runtime.data.open_scheme import (
+from diamond.runtime.assembly.data import (
     open_present_sites,
     open_scheme_data,
 )
+from diamond.runtime.checkpoints.identity import migrate_digests
+from diamond.runtime.data import DataError
 from diamond.runtime.data.site_summaries import gather_site_metadata
 from diamond.runtime.data.table.scans import check_scan
 from diamond.runtime.policy import describe_statistics

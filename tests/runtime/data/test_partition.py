@@ -11,6 +11,7 @@ from diamond.dsl.vocabulary import Arrays, Digits, Dirichlet, Even, Labels
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
 from diamond.runtime.data.digits import open_digits
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.partition import partition_dataset, propose_fractions
 
 PINNED = [[0.07640379, 0.51173034, 0.41186587], [0.09886287, 0.49502983, 0.4061073]]
@@ -91,10 +92,10 @@ def test_one_hot_classes_and_numbers(tmp_path):
     classes = np.arange(40) % 4
     arrays = {"x": np.ones((40, 2)), "y": np.eye(4)[classes], "z": classes + 0.5}
     np.savez(tmp_path / "a.npz", **arrays)
-    data = open_arrays(Arrays("a.npz", 8), tmp_path, 0)
+    data = open_arrays(Arrays("a.npz", 8), ReadOptions(tmp_path))
     sites = partition_dataset(data, Labels(1), 4).counts
     assert [len(site.by_class) for site in sites] == [1] * 4
-    numbers = open_arrays(Arrays("a.npz", 8, targets="z"), tmp_path, 0)
+    numbers = open_arrays(Arrays("a.npz", 8, targets="z"), ReadOptions(tmp_path))
     with pytest.raises(DataError, match="use `partition = even`"):
         partition_dataset(numbers, Labels(1), 4)
     sites = partition_dataset(numbers, Even(), 4).counts

@@ -7,8 +7,10 @@ import pytest
 from PIL import Image
 
 import diamond
-from diamond.runtime.data import DataError, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError
 from diamond.runtime.data.image_folders import list_images
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import make_cache_key, stat_file
 from diamond.runtime.data.pixels import _lay_on_white
 
@@ -20,7 +22,7 @@ STROKE = np.arange(64).reshape(8, 8) < 20
 
 def open_folder(root, log=lambda text: None, **settings):
     settings = {"files": "p", "size": (8, 8), "batch": 1, "held_out": 0.0} | settings
-    return open_data(diamond.Images(**settings), root, log=log)
+    return open_data(diamond.Images(**settings), ReadOptions(root, log=log))
 
 
 def read(root, image, name, **options):

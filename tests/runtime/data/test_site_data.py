@@ -14,12 +14,12 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import FAMILIES, Policy
-from diamond.runtime.data.open_scheme import open_present_sites, open_scheme_data
+from diamond.runtime.assembly.data import open_present_sites, open_scheme_data
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
 from diamond.runtime.federation import join, summaries
 from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.training.session import open_session
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.sent import read_json
 from tests.helpers.studies import MLP, Consortium, kill, write_scheme

@@ -8,6 +8,7 @@ import pytest
 
 from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.data import DataError
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.text import (
     CHUNK_TOKENS,
     DEFAULT_CORPUS_BYTES,
@@ -27,7 +28,9 @@ def corpus(root: Path, size: int) -> bytes:
 
 def test_targets_are_the_next_bytes(tmp_path: Path) -> None:
     text = corpus(tmp_path, 4096)
-    data = open_text(Text(batch=5, files="*.txt", held_out=0), tmp_path, 0, context=32)
+    data = open_text(
+        Text(batch=5, files="*.txt", held_out=0), ReadOptions(tmp_path), 32
+    )
     batch = data.batch_at(0)
     for x, y in zip(batch["x"], batch["y"], strict=True):
         place = text.index(bytes(x.tolist()))
@@ -39,13 +42,15 @@ def test_targets_are_the_next_bytes(tmp_path: Path) -> None:
 
 def test_all_places_are_drawn(tmp_path: Path) -> None:
     (tmp_path / "t.txt").write_bytes(bytes(range(10)))
-    data = open_text(Text(batch=200, files="t.txt", held_out=0), tmp_path, 0, context=8)
+    data = open_text(
+        Text(batch=200, files="t.txt", held_out=0), ReadOptions(tmp_path), 8
+    )
     assert set(data.batch_at(0)["x"][:, 0].tolist()) == {0, 1}
 
 
 def test_held_out_text_is_not_trained_on(tmp_path: Path) -> None:
     corpus(tmp_path, 10 * CHUNK_TOKENS)
-    data = open_text(Text(files="*.txt", held_out=0.1), tmp_path, 0, context=64)
+    data = open_text(Text(files="*.txt", held_out=0.1), ReadOptions(tmp_path), 64)
     chunk = 10 * CHUNK_TOKENS // MIN_CHUNKS
     assert (len(data.train_text), len(data.held_out_text)) == (58 * chunk, 6 * chunk)
     held, trained = data.held_out_text.tobytes(), data.train_text.tobytes()
@@ -61,7 +66,7 @@ def test_held_out_text_is_not_trained_on(tmp_path: Path) -> None:
 def test_a_share_of_a_small_text_is_held_out(tmp_path: Path, size: int) -> None:
     text = np.random.default_rng(0).integers(0, 256, size, np.uint8)
     text.tofile(tmp_path / "t.txt")
-    data = open_text(Text(files="t.txt"), tmp_path, 0, context=128)
+    data = open_text(Text(files="t.txt"), ReadOptions(tmp_path), 128)
     assert len(data.train_text) + len(data.held_out_text) == size
     assert len(data.train_text) > 128
     assert len(data.held_out()["x"]) >= 1
@@ -73,19 +78,20 @@ def test_a_share_of_a_small_text_is_held_out(tmp_path: Path, size: int) -> None:
 def test_a_text_too_small_to_hold_out_is_refused(tmp_path: Path) -> None:
     (tmp_path / "t.txt").write_bytes(b"x" * 257)
     with pytest.raises(DataError, match=r"257 bytes, .* 258: .*`held_out = 0`"):
-        open_text(Text(files="t.txt"), tmp_path, 0, context=128)
+        open_text(Text(files="t.txt"), ReadOptions(tmp_path), 128)
 
 
 def test_nothing_need_be_held_out(tmp_path: Path) -> None:
     corpus(tmp_path, 4096)
-    data = open_text(Text(files="*.txt", held_out=0), tmp_path, 0, context=64)
+    data = open_text(Text(files="*.txt", held_out=0), ReadOptions(tmp_path), 64)
     assert data.held_out()["x"].shape == (0, 64)
 
 
 def test_batches_are_a_function_of_seed_and_step(tmp_path: Path) -> None:
     corpus(tmp_path, 4096)
     one, again, other = (
-        open_text(Text(files="*.txt"), tmp_path, seed, context=16) for seed in (0, 0, 1)
+        open_text(Text(files="*.txt"), ReadOptions(tmp_path, seed=seed), 16)
+        for seed in (0, 0, 1)
     )
     np.testing.assert_array_equal(one.batch_at(9)["x"], again.batch_at(9)["x"])
     assert (one.batch_at(9)["x"] != one.batch_at(8)["x"]).any()
@@ -94,12 +100,15 @@ def test_batches_are_a_function_of_seed_and_step(tmp_path: Path) -> None:
 
 def test_the_digest_is_of_the_content_and_marks_of_the_files(tmp_path: Path) -> None:
     text = corpus(tmp_path, 4096)
-    before = open_text(Text(files="*.txt"), tmp_path, 0, context=16).fingerprint
+    before = open_text(Text(files="*.txt"), ReadOptions(tmp_path), 16).fingerprint
     assert before.digests == {"data contents": hashlib.sha256(text).hexdigest()}
-    assert open_text(Text(files="*.txt"), tmp_path, 1, 8).fingerprint == before
+    assert (
+        open_text(Text(files="*.txt"), ReadOptions(tmp_path, seed=1), 8).fingerprint
+        == before
+    )
     content = (tmp_path / "a.txt").read_bytes()
     (tmp_path / "a.txt").write_bytes(content[:-1] + b"?")
-    after = open_text(Text(files="*.txt"), tmp_path, 0, 16).fingerprint
+    after = open_text(Text(files="*.txt"), ReadOptions(tmp_path), 16).fingerprint
     assert after.digests != before.digests
     changed = {
         name for name, mark in after.checksums.items() if mark != before.checksums[name]
@@ -119,12 +128,12 @@ def test_the_standard_library() -> None:
 def test_a_short_text_is_refused_with_its_size(tmp_path: Path) -> None:
     (tmp_path / "t.txt").write_bytes(b"x" * 33)
     term = Text(files="t.txt", held_out=0)
-    assert open_text(term, tmp_path, 0, context=32).batch_at(0)["x"].shape == (32, 32)
+    assert open_text(term, ReadOptions(tmp_path), 32).batch_at(0)["x"].shape == (32, 32)
     with pytest.raises(DataError, match="has 33 bytes, but a window needs 34"):
-        open_text(term, tmp_path, 0, context=33)
+        open_text(term, ReadOptions(tmp_path), 33)
 
 
 def test_an_empty_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "t.txt").write_bytes(b"")
     with pytest.raises(DataError, match="has 0 bytes"):
-        open_text(Text(files="t.txt"), tmp_path, 0, context=8)
+        open_text(Text(files="t.txt"), ReadOptions(tmp_path), 8)

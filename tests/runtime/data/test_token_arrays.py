@@ -7,6 +7,7 @@ import diamond
 from diamond.dsl.vocabulary.imported import Imported
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
+from diamond.runtime.data.options import ReadOptions
 
 X, NO = [9, 9, 1, 2, 3, 4], -100
 MASK = [0, 0, 1, 1, 1, 1]
@@ -20,7 +21,9 @@ def read(tmp_path):
         np.savez(tmp_path / "a.npz", x=np.uint16([X] * 2), **arrays)
         config = diamond.Arrays("a.npz", 1, targets=next(iter(rows)), held_out="a.npz")
         loss, notes = diamond.CrossEntropy(ignore=ignore), []
-        data = open_arrays(config, tmp_path, 0, loss, notes.append, model)
+        data = open_arrays(
+            config, ReadOptions(tmp_path, loss=loss, log=notes.append, model=model)
+        )
         x, y = (data.batch_at(0)[key][0].tolist() for key in "xy")
         assert [data.held_out()[key][0].tolist() for key in "xy"] == [x, y]
         return x, y, " ".join(notes)

@@ -10,7 +10,10 @@ import pytest
 import tokenizers
 
 from diamond.dsl.vocabulary import Scheme, Text, Transformer
-from diamond.runtime.data import DataError, format_1, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError
+from diamond.runtime.data.old_formats import FORMAT_1
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.storage import files
 from diamond.runtime.tasks.task import make_task
 
@@ -32,7 +35,7 @@ def root(tmp_path: Path) -> Path:
 
 
 def opened(root: Path, term: Text = TERM) -> Any:
-    return open_data(term, root, model=MODEL)
+    return open_data(term, ReadOptions(root, model=MODEL))
 
 
 def test_documents_are_encoded_and_separated(root: Path) -> None:
@@ -129,7 +132,7 @@ def test_a_separator_amid_a_file_cuts_nothing_unless_it_is_meant(root: Path) -> 
     (root / "3.txt").write_text("a <eos> b")
     for _ in ("encoded", "cached"):
         notes: list[str] = []
-        uncut = open_data(TERM, root, model=MODEL, log=notes.append)
+        uncut = open_data(TERM, ReadOptions(root, model=MODEL, log=notes.append))
         assert uncut.separator is None
         assert "3.txt, so attention is not cut" in notes[-1]
     meant = opened(root, replace(TERM, split_files=True))
@@ -137,7 +140,8 @@ def test_a_separator_amid_a_file_cuts_nothing_unless_it_is_meant(root: Path) -> 
     assert meant.separator == 0
     assert uncut.train_text.tolist() == meant.train_text.tolist()
     warnings: list[str] = []
-    with format_1.activate():
-        old = open_data(TERM, root, model=MODEL, log=warnings.append)
+    old = open_data(
+        TERM, ReadOptions(root, model=MODEL, log=warnings.append, rules=FORMAT_1)
+    )
     assert old.train_text.tolist() == meant.train_text.tolist()
     assert old.separator == 0 and "attention is cut" in warnings[0]

@@ -12,7 +12,8 @@ import pytest
 
 import diamond
 from diamond.compiler.step.batch_tree import make_template
-from diamond.runtime.data import format_1, user_rows
+from diamond.runtime.data import user_rows
+from diamond.runtime.data.old_formats import FORMAT_1, FORMAT_1_MARKER
 from diamond.runtime.data.user_datasets import flatten_dataset
 from diamond.runtime.failures import DataError
 
@@ -145,10 +146,9 @@ def test_held_out_columns_are_matched_by_name():
 
 def test_a_run_of_format_1_keeps_its_32_bits():
     data, notes = diamond.dataset({"x": X.astype(np.uint8)}, batch=4), []
-    with format_1.activate():
-        flat, _ = flatten_dataset(data, "fp32", notes.append)
+    flat, _ = flatten_dataset(data, "fp32", notes.append, FORMAT_1)
     assert flat.batch_at(0)["x"].dtype == np.int32
-    assert flat.fingerprint.preprocessing == format_1.MARKER
+    assert flat.fingerprint.preprocessing == FORMAT_1_MARKER
     assert flat.fingerprint.digests == data.fingerprint.digests
     assert "`x` is int32, not uint8" in notes[0]
 

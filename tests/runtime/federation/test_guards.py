@@ -10,8 +10,8 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Int8, Policy
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.data.dataset import no_log
-from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation import summaries
 from diamond.runtime.federation.disclosure import describe_study

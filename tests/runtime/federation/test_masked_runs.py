@@ -11,7 +11,7 @@ from scipy.stats import chisquare
 import diamond
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.cli.status import status
-from diamond.runtime.data.table.stats import TableStats
+from diamond.runtime.data.table.scans import TableStats
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation import protocol, reception
 from diamond.runtime.federation.masks import totals

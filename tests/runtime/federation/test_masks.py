@@ -12,6 +12,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.data.sites import SiteCounts, SiteDataset
 from diamond.runtime.data.table import moments
+from diamond.runtime.data.table.scans import to_scan
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.masks.keys import Masker, name_roster
 from diamond.runtime.federation.masks.numbers import decode_numbers
@@ -385,7 +386,8 @@ def test_moments_add_up_far_from_zero_and_show_a_site_its_other_unit():
     rows[60:, 1] *= 1000
     scans = [make_scan(rows[:20]), make_scan(rows[20:60, ::-1], ("dose", "age"))]
     scans.append(make_scan(rows[60:]))
-    pooled = moments.pool_scans(scans)[0][1]
+    scans = list(map(to_scan, scans))
+    pooled = moments.pool_stats(scans)
     np.testing.assert_allclose(pooled[2:5], make_scan(rows)[1][2:5], 1e-6)
     sums = [moments.list_sums(scan, scans[0][0]) for scan in scans]
     totals = [sum(column) for column in zip(*sums, strict=True)]

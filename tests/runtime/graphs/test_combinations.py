@@ -11,6 +11,7 @@ from diamond.compiler.program.build import build_program
 from diamond.dsl.load import load_text
 from diamond.runtime.data.user_data import infer_batch_shapes
 from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.tasks.front_ends import convert_for_training
 from diamond.runtime.tasks.user_parts import UserParts
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
@@ -107,4 +108,4 @@ def test_products_take_bf16():
 def test_what_needs_layers_of_flax_is_refused_as_such(sharing, train):
     scheme, _ = load_text(f"mesh {{ a = 2 }}\n{sharing}\ntrain {{ {train} }}")
     with pytest.raises(ValueError, match=r"PyTorch model.*not built yet"):
-        UserParts(nn.Linear(1, 1)).with_plugins(scheme)
+        convert_for_training(scheme, UserParts(nn.Linear(1, 1)), False)

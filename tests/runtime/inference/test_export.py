@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.inference import export, sample
 from diamond.runtime.inference.trained_run import TrainedRun
@@ -54,7 +55,8 @@ def tune(base, tmp_path, monkeypatch):
             separator_id = separator and tokenizer.token_to_id(separator)
             inputs = {"tokenizer": tokenizer.to_str(), "separator": separator_id}
         scheme = diamond.Scheme("a", model, data, train)
-        inputs |= describe_pretrained(scheme, base.parent, inputs.get("tokenizer"), log)
+        options = ReadOptions(base.parent, log=log)
+        inputs |= describe_pretrained(scheme, options, inputs.get("tokenizer"))
         (tmp_path / "run").mkdir(exist_ok=True)
         RunDirectory(tmp_path / "run").write_inputs(inputs)
         stored = from_hugging_face(model, base, read_tensors(base))

@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.console.progress import NoProgress
@@ -20,8 +22,6 @@ from diamond.runtime.islands.result import IslandCounts
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.storage.run_layout import RunDirectory
 from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from tests.helpers.islands import Run, compile_scheme, simulate, write_scheme
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.threads import MortalThreads

@@ -5,10 +5,10 @@ import pytest
 
 from diamond.compiler.step.state import State
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError
 from diamond.runtime.islands.job import Job
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.session import open_session
 from diamond.runtime.training.skipped_batches import NonFiniteError
 
 SCHEME = """

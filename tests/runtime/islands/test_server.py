@@ -9,6 +9,8 @@ import pytest
 import diamond
 from diamond.compiler.islands.server import Push
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.explanation import explain_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.islands.check import check_scheme
@@ -16,9 +18,7 @@ from diamond.runtime.islands.job import Job
 from diamond.runtime.islands.replay import replay_reference
 from diamond.runtime.islands.server.model import ServerModel
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.explanation import explain_session
 from diamond.runtime.training.run_directory import open_run
-from diamond.runtime.training.session import open_session
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("fp64")

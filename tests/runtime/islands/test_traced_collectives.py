@@ -9,7 +9,7 @@ import pytest
 from diamond.compiler.islands.collectives import evaluate_collective
 from diamond.compiler.islands.island import Island
 from diamond.dsl.load import load_text
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 from tests.helpers.islands import write_scheme
 
 

@@ -11,13 +11,13 @@ from diamond.dsl.holes import check_fillable
 from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.vocabulary.arguments import list_fields
 from diamond.dsl.vocabulary.tables import FAMILIES
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.planning import decisions
 from diamond.runtime.planning.candidates import Pricer, Rejection
 from diamond.runtime.planning.goals import Goal
 from diamond.runtime.planning.planner import search_file
 from diamond.runtime.planning.reasons import explain_loss, list_obvious
 from diamond.runtime.planning.search import Alternative, Search
-from diamond.runtime.training.session import open_session
 
 A100 = look_up_machine("a100", "fp32")
 MLP = """

@@ -7,8 +7,8 @@ import pyarrow.csv
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.failures import DataError
-from diamond.runtime.training.session import open_session
 from tests.helpers.cohorts import Tables
 from tests.helpers.islands import fp64 as fp64
 
@@ -69,17 +69,21 @@ def open_study(folder, model, data=DATA, *, count, policy="", **cell):
 def test_a_small_cell_is_refused(tmp_path, model, data, cell, message):
     with pytest.raises(DataError, match=f"site 1: .*{message}"):
         open_study(tmp_path, model, data, count=4, **cell)
-    assert open_study(tmp_path, model, data, count=4, policy="rows = 2", **cell).passes
+    assert open_study(
+        tmp_path, model, data, count=4, policy="rows = 2", **cell
+    ).method.passes
 
 
 @pytest.mark.parametrize("model", [CURVES, "describe { by = arm }", "describe { }"])
 def test_a_cell_that_is_not_sent_may_be_small(tmp_path, model):
-    assert open_study(tmp_path, model, TIMES, count=1, sex=1, stage="x").passes
+    assert open_study(tmp_path, model, TIMES, count=1, sex=1, stage="x").method.passes
 
 
 @pytest.mark.parametrize("count", [0, 5])
 def test_an_empty_cell_and_a_full_one_pass(tmp_path, count):
-    assert open_study(tmp_path, "logistic { }", count=count, arm="a", died=0).passes
+    assert open_study(
+        tmp_path, "logistic { }", count=count, arm="a", died=0
+    ).method.passes
 
 
 @pytest.mark.parametrize(
@@ -100,14 +104,16 @@ def test_a_model_needs_three_rows_for_each_coefficient(tmp_path):
     model = "linear { terms = [powers(column = age, degree = 6)] }"
     with pytest.raises(DataError, match="site 1 has 20 rows for 7 coefficients"):
         open_study(tmp_path, model, "target = days; inputs = [age]", count=20)
-    assert open_study(tmp_path, model, "target = days; inputs = [age]", count=21).passes
+    assert open_study(
+        tmp_path, model, "target = days; inputs = [age]", count=21
+    ).method.passes
 
 
 def test_too_few_clusters_are_refused_before_the_first_pass(tmp_path):
     study = tmp_path, "logistic { errors = clustered }", f"{DATA}; group = stage"
     with pytest.raises(DataError, match="site 0 has fewer than the 5 groups"):
         open_study(*study, count=128)
-    assert open_study(*study, count=128, policy="rows = 2").passes
+    assert open_study(*study, count=128, policy="rows = 2").method.passes
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.dsl.load import load_scheme
-from diamond.runtime.policy.sent_bytes import make_byte_counter
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

@@ -16,10 +16,10 @@ import diamond
 from diamond.compiler.step.task import KEYS, NOISE_SCALES, WEIGHTS
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy, Private
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.data import Prefetcher
-from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.failures import DataError, RunInterruptedError, SetupError
 from diamond.runtime.policy.daily_limit import collect_policies
 from diamond.runtime.privacy import sampling

@@ -9,7 +9,7 @@ import diamond
 from diamond.compiler.step.task import EXAMPLE_INDICES, KEYS, NOISE_SCALES, WEIGHTS
 from diamond.dsl.legality.privacy import count_group_devices
 from diamond.dsl.load import load_text
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy import accounting
 from diamond.runtime.privacy.accounting import (

@@ -8,7 +8,7 @@ import pytest
 from diamond.dsl.legality.policy import check_policy
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.privacy.budget import check_budgets
 from tests.helpers.private import write_private

@@ -17,10 +17,11 @@ from orbax.checkpoint._src.serialization import tensorstore_utils
 from PIL import Image
 
 from diamond.dsl.vocabulary import Images
+from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
 from diamond.runtime.cli.process import ProcessOptions
 from diamond.runtime.cli.run import run as run_command
-from diamond.runtime.data import open_data
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.paths import find_files, make_cache_dir
 from diamond.runtime.failures import SetupError
 from diamond.runtime.policy.daily_limit import DailyLimit
@@ -183,7 +184,7 @@ def test_without_flock_images_are_decoded(tmp_path, monkeypatch):
         Image.new("RGB", (2, 2), "white").save(tmp_path / "photos" / name)
     refuse(monkeypatch, "fcntl.flock", errno.ENOSYS)
     term = Images(files="photos", size=(2, 2), batch=2, held_out=0.0)
-    assert open_data(term, tmp_path).batch_at(0)["x"].min() == 1
+    assert open_data(term, ReadOptions(tmp_path)).batch_at(0)["x"].min() == 1
 
 
 @pytest.mark.parametrize(

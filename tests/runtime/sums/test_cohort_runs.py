@@ -9,12 +9,13 @@ import pytest
 import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Components, Policy
-from diamond.runtime.data import format_2
+from diamond.runtime.assembly import loading
+from diamond.runtime.assembly.explanation import explain_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data.flow import read_flow
+from diamond.runtime.data.old_formats import FORMAT_2
 from diamond.runtime.federation import join, serve
 from diamond.runtime.inference import prediction_files
-from diamond.runtime.training.explanation import explain_session
-from diamond.runtime.training.session import open_session
 from tests.helpers.cohorts import Tables, make_factor
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import train
@@ -142,7 +143,8 @@ def test_an_older_run_keeps_its_columns(tables, tmp_path, monkeypatch, is_served
         study.text = text
         result = study.train_again()
     else:
-        with format_2.activate():
+        with monkeypatch.context() as patch:
+            patch.setattr(loading, "read_rules", lambda *_: FORMAT_2)
             train(tmp_path, study.text, run)
         result = diamond.run(load_text(text)[0], run, tmp_path, progress=False)
     assert result.steps > 1

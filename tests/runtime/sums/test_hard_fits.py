@@ -7,7 +7,7 @@ from scipy.special import expit
 from sklearn.metrics import roc_auc_score
 
 from diamond.dsl.vocabulary.sums import Linear, Logistic, Poisson
-from diamond.runtime.sums.contract import FitError
+from diamond.runtime.training.engine import FitError
 from tests.helpers.regressions import make_rows, study
 
 KINDS = pytest.mark.parametrize("kind", [Linear, Logistic, Poisson])

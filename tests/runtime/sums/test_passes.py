@@ -11,6 +11,8 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.explanation import explain_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data import sampling
 from diamond.runtime.data.table import open as table
 from diamond.runtime.data.table import pieces
@@ -24,9 +26,7 @@ from diamond.runtime.failures import (
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.monitoring.status import read_status
 from diamond.runtime.sums import rows as chunks
-from diamond.runtime.training.explanation import explain_session
 from diamond.runtime.training.metrics import read_records
-from diamond.runtime.training.session import open_session
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.launching import launch, scheme_in
 from tests.helpers.passes import (
@@ -199,13 +199,16 @@ def test_a_run_that_is_too_short_warns_and_can_be_made_longer(tmp_path):
 def test_a_step_is_one_certified_all_reduce_of_the_sums_alone(tmp_path):
     write_sites(tmp_path, ROWS, 4)
     session = open_session(load_text(write_scheme(4))[0], tmp_path)
-    size = 1 + sum(np.prod(x, dtype=int) for x in session.passes.shapes.values())
+    size = 1 + sum(np.prod(x, dtype=int) for x in session.method.passes.shapes.values())
     lines = [line for line in str(session.certify()).splitlines() if "over" in line]
     assert [line.partition(": ")[2] for line in lines] == [
         f"all-reduce over site of f64[{size}], {8 * size} bytes"
     ]
     report = explain_session(session)
-    assert f"at most {session.passes.sums.max_passes} passes over 900 rows" in report
+    assert (
+        f"at most {session.method.passes.sums.max_passes} passes over 900 rows"
+        in report
+    )
     assert f"what leaves a site in each pass\n  {size} sums" in report
 
 

@@ -10,9 +10,9 @@ import diamond
 from diamond.dsl.vocabulary import Cox, Describe, KaplanMeier, Powers
 from diamond.runtime.failures import DataError
 from diamond.runtime.sums import passes
-from diamond.runtime.sums.bins import pool_counts
 from diamond.runtime.sums.contract import Sums
 from diamond.runtime.sums.joined import join_sums
+from diamond.runtime.training.bins import pool_counts
 from tests.helpers.regressions import make_rows
 from tests.helpers.survival import TRIAL, fit_study, make_trial, read_table
 

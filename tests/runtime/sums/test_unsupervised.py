@@ -7,7 +7,7 @@ from sklearn.datasets import load_breast_cancer, load_digits, load_iris
 from sklearn.decomposition import PCA
 
 from diamond.dsl.vocabulary.sums import Components, Factors, KMeans
-from diamond.runtime.sums.contract import FitError
+from diamond.runtime.training.engine import FitError
 from tests.helpers.sums import fit
 
 SITES = pytest.mark.parametrize("sites", [1, 2, 4, 8])

@@ -19,7 +19,9 @@ from diamond.dsl.vocabulary import (
     Train,
 )
 from diamond.dsl.vocabulary.plugins import PluginLoss, make_term
-from diamond.runtime.data import DataError, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.tasks.targets import balance_classes, to_classes
 from diamond.runtime.tasks.task import make_task
 
@@ -125,7 +127,7 @@ def test_balanced_weights_are_those_of_scikit_learn(tmp_path: Path) -> None:
 def test_numbers_may_be_whole(tmp_path: Path) -> None:
     np.savez(tmp_path / "data.npz", x=X, y=-np.floor(X[:, 0]) * 100)
     term = Arrays(file="data.npz", batch=8)
-    assert open_data(term, tmp_path).num_classes is None
+    assert open_data(term, ReadOptions(tmp_path)).num_classes is None
 
 
 @pytest.mark.parametrize(

@@ -10,12 +10,12 @@ from flax import nnx
 from sklearn.metrics import mean_squared_error, r2_score
 
 import diamond
+from diamond.runtime.assembly.preflight import check_data, describe_narrow_arithmetic
 from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.example_sums import find_nonlinear
 from diamond.runtime.tasks.metrics import compute_metrics
 from diamond.runtime.tasks.task import make_task
-from diamond.runtime.training.preflight import check_data, describe_narrow_arithmetic
 
 RNG = np.random.default_rng(0)
 HELD_OUT = {

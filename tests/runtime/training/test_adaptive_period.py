@@ -18,20 +18,20 @@ from diamond.compiler.plan.plan import (
     list_step_variants,
     set_course,
 )
+from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.program import Program
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.explanation import explain_session
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation.study import check_site_scheme
 from diamond.runtime.policy.daily_limit import check_total_bytes
-from diamond.runtime.policy.sent_bytes import make_byte_counter
-from diamond.runtime.training.explanation import explain_session
 from diamond.runtime.training.metrics import read_records
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from tests.helpers.launching import launch, scheme_in
 from tests.helpers.plans import parse_plan
 

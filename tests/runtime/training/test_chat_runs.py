@@ -14,11 +14,11 @@ from flax import nnx
 
 import diamond
 from diamond.runtime import devices
+from diamond.runtime.assembly.explanation import explain_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.federation import join
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.tasks.user_parts import UserParts
-from diamond.runtime.training.explanation import explain_session
-from diamond.runtime.training.session import open_session
 from diamond.runtime.weights.pretrained_files import decode_files
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.islands import fp64 as fp64

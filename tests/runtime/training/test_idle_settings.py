@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.training.preflight import describe_idle_settings
+from diamond.runtime.assembly.preflight import describe_idle_settings
 
 ROWS = {"x": np.ones((8, 2), np.float32), "y": np.arange(8) % 2}
 

@@ -8,6 +8,7 @@ import pytest
 from diamond.dsl.vocabulary import Arrays
 from diamond.runtime.data import DataError
 from diamond.runtime.data.arrays import open_arrays
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import RunError
 from diamond.runtime.training.schedule import TrainingSchedule
 from tests.runtime.fakes import Drift
@@ -32,7 +33,9 @@ def path(tmp_path):
 
 
 def trained(path, steps, out="run", engine=None):
-    data = open_arrays(Arrays("x.npy", targets="x.npy", batch=8), path.parent, seed=0)
+    data = open_arrays(
+        Arrays("x.npy", targets="x.npy", batch=8), ReadOptions(path.parent)
+    )
     return run(
         path.parent / out, TrainingSchedule(steps, checkpoint_every=10), engine, data
     )

@@ -18,7 +18,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Train,
 )
-from diamond.runtime.training.session import open_session
+from diamond.runtime.assembly.session import open_session
 
 LATE = {
     "server": Replicas(

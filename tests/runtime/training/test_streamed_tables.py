@@ -16,13 +16,14 @@ import pytest
 
 from diamond.dsl.load import load_scheme
 from diamond.dsl.vocabulary import MeanSquaredError, Table
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.checkpoints import CheckpointStore
 from diamond.runtime.cli import main
-from diamond.runtime.data import open_data
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.table import open as table
 from diamond.runtime.failures import RunError
 from diamond.runtime.training.loop import TrainingSchedule
-from diamond.runtime.training.session import open_session
 from tests.helpers.launching import same_bits
 from tests.runtime.training.test_loop import params_of, run
 
@@ -61,7 +62,7 @@ def write(path: Path, seed: int, changed: float = 0.0) -> None:
 
 
 def trained(root: Path, steps: int, out: str = "run") -> bytes:
-    data = open_data(TERM, root, loss=MeanSquaredError())
+    data = open_data(TERM, ReadOptions(root, loss=MeanSquaredError()))
     schedule = TrainingSchedule(steps, checkpoint_every=10)
     run(root / out, schedule, data=data)
     return params_of(root / out, steps).tobytes()

@@ -11,10 +11,10 @@ import pytest
 from diamond.compiler.program.model_flops import count_model_flops
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import PEAK_TFLOPS, find_peak_flops
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.console.progress import ExampleWork, ProgressLines
 from diamond.runtime.training import throughput
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from diamond.runtime.training.throughput import measure_example
 
 A100 = SimpleNamespace(platform="gpu", device_kind="NVIDIA A100-SXM4-40GB")

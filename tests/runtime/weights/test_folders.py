@@ -10,12 +10,13 @@ from flax.nnx.traversals import unflatten_mapping
 
 import diamond
 from diamond.dsl.vocabulary.hugging_face import build_config, parse_settings
+from diamond.runtime.assembly.loading import keep_old_scheme
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.data import format_1
+from diamond.runtime.data.old_formats import FORMAT_1
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.models import functionalize, make_module_factory
 from diamond.runtime.weights.hugging_face import from_hugging_face, write_hugging_face
 from diamond.runtime.weights.safetensors import read_tensors, write_tensors
-from diamond.runtime.weights.start import keep_format_1_model
 from tests.helpers.model_folders import LLAMA, make_tensors, write_folder
 
 LINEAR = {"rope_type": "linear", "factor": 4.0}
@@ -170,10 +171,10 @@ def test_a_run_of_format_1_keeps_its_model(tmp_path) -> None:
     train = diamond.Train(pretrained="base")
     scheme = diamond.Scheme("a", diamond.read_transformer(folder), None, train)
     warnings = []
-    assert keep_format_1_model(scheme, tmp_path, warnings.append) == scheme
-    with format_1.activate():
-        old = keep_format_1_model(scheme, tmp_path, warnings.append).model
-        tensors = from_hugging_face(old, folder, read_tensors(folder))
+    assert keep_old_scheme(scheme, ReadOptions(tmp_path, log=warnings.append)) == scheme
+    options = ReadOptions(tmp_path, log=warnings.append, rules=FORMAT_1)
+    old = keep_old_scheme(scheme, options).model
+    tensors = from_hugging_face(old, folder, read_tensors(folder), FORMAT_1)
     assert old == replace(scheme.model, window=None, rope_theta=50.0, rope_scaling=None)
     [warning] = warnings
     assert "`rope_scaling`" in warning

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.weights.pretrained_files import encode_files
 
@@ -126,11 +127,11 @@ def test_a_folder_with_other_tokens(tmp_path) -> None:
     for name in ("config.json", "tokenizer.json"):
         (tmp_path / "theirs" / name).write_text("{}")
     scheme = diamond.Scheme("a", term, None, diamond.Train(pretrained="theirs"))
-    assert encode_files(scheme, tmp_path, None).keys() == {
+    assert encode_files(scheme, ReadOptions(tmp_path), None).keys() == {
         "config.json",
         "tokenizer.json",
     }
-    assert encode_files(scheme, tmp_path, "{}").keys() == {"config.json"}
-    assert encode_files(scheme, tmp_path, '{"model": "another"}') == {}
+    assert encode_files(scheme, ReadOptions(tmp_path), "{}").keys() == {"config.json"}
+    assert encode_files(scheme, ReadOptions(tmp_path), '{"model": "another"}') == {}
     scratch = replace(scheme, train=diamond.Train())
-    assert encode_files(scratch, tmp_path, None) == {}
+    assert encode_files(scratch, ReadOptions(tmp_path), None) == {}

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from diamond import SchemeError
-from diamond.runtime.data import format_2
 from diamond.runtime.data.flow import check_flow
+from diamond.runtime.data.old_formats import FORMAT_2
 from diamond.runtime.data.table import open as table_open
 from diamond.runtime.data.table import pieces
 from diamond.runtime.failures import DataError
@@ -164,8 +164,7 @@ def test_rows_without_a_category_are_not_the_reference(tables):
     assert tables.open(settings).arrays["x"][:, 0].tolist() == [1, 2, 3]
     assert any(x.startswith("warning") and "1 in `c`" in x for x in tables.log)
     assert tables.open(f"{settings}; batch = 1", MLP).num_examples == 4
-    with format_2.activate():
-        assert tables.open(settings).num_examples == 4
+    assert tables.open(settings, rules=FORMAT_2).num_examples == 4
 
 
 @pytest.mark.parametrize("unit", [1, 0.001])
@@ -180,8 +179,9 @@ def test_weights_count_as_repeated_rows(tables, unit):
     assert (columns.features, columns.num_rows) == (("x", "c=in"), 45)
     assert columns.shifts[0] == pytest.approx(np.nanmean(repeated))
     assert columns.scales[0] == pytest.approx(np.nanstd(repeated))
-    with format_2.activate():
-        assert tables.describe(settings).shifts[0] == pytest.approx(np.nanmean(x))
+    assert tables.describe(settings, rules=FORMAT_2).shifts[0] == pytest.approx(
+        np.nanmean(x)
+    )
 
 
 def test_a_constant_with_gaps_stays_constant(tables):

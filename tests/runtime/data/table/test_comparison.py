@@ -9,11 +9,12 @@ from scipy.stats.mstats import winsorize
 import diamond
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data.table.comparison import compare_sites
+from diamond.runtime.data.table.scans import ColumnLayout, Profile, Scan, TableStats
 from diamond.runtime.failures import DataError
 from diamond.runtime.policy import describe_statistics
-from diamond.runtime.training.run import run_session
-from diamond.runtime.training.session import open_session
 from tests.helpers.cohorts import Tables
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import Watcher
@@ -30,8 +31,10 @@ def tables(tmp_path):
 
 def make_scan(column):
     if isinstance(column, str):
-        return [[], [], ["c"], ""], [9, 9, [], [], [], [column.split()], []]
-    return [["c"], [0], [], ""], [9, 9, *[[]] * 5], [], [{}, {"c": column}]
+        layout = ColumnLayout((), (), ("c",), "", False, False)
+        return Scan(layout, TableStats(9, 9, categories=(column.split(),)))
+    layout = ColumnLayout(("c",), (0,), (), "", False, False)
+    return Scan(layout, TableStats(9, 9), profile=Profile({}, {"c": column}))
 
 
 @pytest.mark.parametrize(

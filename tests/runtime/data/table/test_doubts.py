@@ -4,9 +4,10 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary import CrossEntropy, Mlp, Scheme, Table
+from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.data import open_data
+from diamond.runtime.data.options import ReadOptions
 
 ROWS = "a,x,y\n-1,1.5,0\n4,2,1\n-2,3,0\n0,4.004,0\n"
 TABLE = Table("a.csv", "y", batch=1, held_out=0.0)
@@ -15,7 +16,7 @@ TABLE = Table("a.csv", "y", batch=1, held_out=0.0)
 def list_notes(root, text):
     (root / "a.csv").write_text(text)
     notes = []
-    open_data(TABLE, root, loss=CrossEntropy(), log=notes.append)
+    open_data(TABLE, ReadOptions(root, loss=CrossEntropy(), log=notes.append))
     return "\n".join(notes)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from diamond.dsl.vocabulary import CrossEntropy, Table
 from diamond.runtime.data import DataError
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.table import foreign, foreign_process
 from diamond.runtime.data.table.columns import read_strings
 from diamond.runtime.data.table.dialect import Hints
@@ -50,7 +51,7 @@ def write(path, columns, **options):
 
 def read(root, log=print, **settings):
     config = Table(**{"files": "a.*", "target": "y", "inputs": ("x",)} | settings)
-    (block,), _ = open_table(config, root, CrossEntropy(), log)
+    (block,), _ = open_table(config, ReadOptions(root, loss=CrossEntropy(), log=log))
     return block
 
 

@@ -14,14 +14,14 @@ from pyarrow import csv
 import diamond
 from diamond.dsl.vocabulary import Features, Mlp, Parallel, Scheme, Table, Train
 from diamond.dsl.vocabulary.scheme import Axis
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.explanation import explain_session
+from diamond.runtime.assembly.session import open_session
 from diamond.runtime.data import DataError
-from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.explanation import explain_session
-from diamond.runtime.training.session import open_session
 from tests.runtime.processes.stores import Texts, in_threads
 
 ROWS = 60

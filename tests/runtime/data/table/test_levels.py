@@ -4,7 +4,9 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Linear, Table
-from diamond.runtime.data import format_2, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data.old_formats import FORMAT_2
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.table.scans import check_scan
 from diamond.runtime.failures import DataError
 from tests.helpers.cohorts import Tables, make_factor
@@ -28,8 +30,9 @@ def test_levels_have_a_stated_or_natural_order(tables, stated, order):
     assert tables.describe("categories = [c]" + levels).categories["c"] == names
     x = tables.open("categories = [c]" + levels).arrays["x"]
     np.testing.assert_array_equal(x, np.eye(len(names)))
-    with format_2.activate():
-        assert tables.describe("categories = [c]").categories["c"] == (*sorted(names),)
+    assert tables.describe("categories = [c]", rules=FORMAT_2).categories["c"] == (
+        *sorted(names),
+    )
 
 
 @pytest.mark.parametrize(
@@ -97,8 +100,9 @@ def test_an_empty_list_of_inputs_means_none(tables):
     tables.write(y=[0, 1], x=[1, 2], c=[3, 4])
     assert tables.describe("inputs = []; categories = [c]").features == ("c=3", "c=4")
     config = Table("t0.csv", "y", batch=2, inputs=(), held_out=0)
-    assert open_data(config, tables.folder, model=Linear()).arrays["x"].shape == (2, 0)
-    with format_2.activate():
-        assert tables.describe("inputs = []").features == ("x", "c")
+    assert open_data(config, ReadOptions(tables.folder, model=Linear())).arrays[
+        "x"
+    ].shape == (2, 0)
+    assert tables.describe("inputs = []", rules=FORMAT_2).features == ("x", "c")
     assert tables.describe("inputs = []; batch = 2", "mlp { }").features == ("x", "c")
     assert [warning.code for warning in tables.warnings] == ["D181"]

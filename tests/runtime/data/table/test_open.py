@@ -21,7 +21,9 @@ from diamond.dsl.vocabulary import (
     Table,
 )
 from diamond.dsl.vocabulary.plugins import PluginLoss
-from diamond.runtime.data import DataError, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.tasks.task import make_task
 
 ROWS = 40
@@ -59,7 +61,7 @@ def write(path: Path, columns: dict[str, Any] = COLUMNS) -> None:
 
 
 def opened(root: Path, term: Table = TERM, loss: Any = CLASSES) -> Any:
-    return open_data(term, root, loss=loss)
+    return open_data(term, ReadOptions(root, loss=loss))
 
 
 def all_rows(data: Any) -> Any:

@@ -14,12 +14,14 @@ import pyarrow.parquet as pq
 import pytest
 
 from diamond.dsl.vocabulary import CrossEntropy, Mlp, Scheme, Table
-from diamond.runtime.data import DataError, open_data
+from diamond.runtime.assembly.explanation import explain_session
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.explanation import explain_session
-from diamond.runtime.training.session import open_session
 
 XY = [[1, 0], [2, 1], [3, 0]]
 
@@ -42,7 +44,9 @@ def make_table(**settings):
 
 def read(root, files, log=lambda text: None, **settings):
     write(root, files)
-    return open_data(make_table(**settings), root, loss=CrossEntropy(), log=log)
+    return open_data(
+        make_table(**settings), ReadOptions(root, loss=CrossEntropy(), log=log)
+    )
 
 
 def list_rows(data):
@@ -255,7 +259,7 @@ def test_doubtful_names_are_warned_of(tmp_path):
     notes = []
     write(tmp_path, files)
     table = make_table(files="d/a.csv", held_out="d/b.csv", categories=("c",))
-    open_data(table, tmp_path, loss=CrossEntropy(), log=notes.append)
+    open_data(table, ReadOptions(tmp_path, loss=CrossEntropy(), log=notes.append))
     for words in (
         "`index` seems to number",
         "`North` and `north`",

@@ -28,8 +28,8 @@ from diamond.dsl.vocabulary import (
     Train,
 )
 from diamond.dsl.vocabulary.scheme import Axis
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.data import DataError
-from diamond.runtime.data.open_scheme import open_scheme_data
 from diamond.runtime.data.site_summaries import gather_site_metadata
 from diamond.runtime.processes.peers import CoordinatedPeers, gather_results
 from tests.runtime.processes.stores import Texts, in_threads

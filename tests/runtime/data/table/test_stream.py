@@ -22,7 +22,9 @@ from diamond.dsl.vocabulary import (
     MeanSquaredError,
     Table,
 )
-from diamond.runtime.data import DataError, LocalDataset, open_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError, LocalDataset
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.table import convert, order, source
 from diamond.runtime.data.table import open as table
 
@@ -52,7 +54,7 @@ def write(path: Path, start: int) -> None:
 
 
 def opened(root: Path, term: Table = TERM, seed: int = 0) -> Any:
-    return open_data(term, root, seed, loss=MeanSquaredError())
+    return open_data(term, ReadOptions(root, seed=seed, loss=MeanSquaredError()))
 
 
 def test_rows_stay_together_and_come_once_an_epoch(root: Path) -> None:
@@ -69,7 +71,7 @@ def test_rows_stay_together_and_come_once_an_epoch(root: Path) -> None:
 def test_binary_labels_of_text_have_the_announced_dtype(tmp_path: Path) -> None:
     rows = pa.table({"x": np.arange(32.0), "y": ["no", "yes"] * 16})
     pa.parquet.write_table(rows, tmp_path / "t.parquet")
-    data = open_data(TERM, tmp_path, loss=BinaryCrossEntropy())
+    data = open_data(TERM, ReadOptions(tmp_path, loss=BinaryCrossEntropy()))
     assert data.example_shapes()["y"].dtype == data.batch_at(0)["y"].dtype
 
 
@@ -150,7 +152,7 @@ def test_large_text_is_converted_once(
     (tmp_path / "t.csv").write_text("\n".join(["x,c,y", *lines]) + "\n")
     term = Table(files="t.csv", target="y", categories=("c",), batch=8, held_out=0.0)
     notes: list[str] = []
-    data = open_data(term, tmp_path, loss=CrossEntropy(), log=notes.append)
+    data = open_data(term, ReadOptions(tmp_path, loss=CrossEntropy(), log=notes.append))
     assert "converting 0 MB of t.csv to Arrow (first run only)" in notes
     rows = np.concatenate([data.batch_at(step)["x"] for step in range(37)])
     assert len({row[0] for row in rows.tolist()}) == 37 * 8
@@ -161,7 +163,7 @@ def test_large_text_is_converted_once(
     times = {part: part.stat().st_mtime_ns for part in parts}
     parts[2].unlink()
     os.truncate(parts[4], 100)
-    again = open_data(term, tmp_path, loss=CrossEntropy())
+    again = open_data(term, ReadOptions(tmp_path, loss=CrossEntropy()))
     np.testing.assert_array_equal(again.batch_at(0)["x"], data.batch_at(0)["x"])
     changed = [part for part in parts if part.stat().st_mtime_ns != times[part]]
     assert changed == [parts[2], parts[4]]

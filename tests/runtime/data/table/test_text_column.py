@@ -25,8 +25,11 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Table,
 )
-from diamond.runtime.data import DataError, open_data
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.data import DataError
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.paths import load_cached
 from diamond.runtime.data.table import convert, source, text_column
 from diamond.runtime.data.table import open as opening
 from diamond.runtime.inference.new_examples import read_new_examples
@@ -101,7 +104,9 @@ def test_texts_are_tokenized_as_written(tmp_path, encode, ending):
         note=[x or None for x in TEXTS],
         label=LABELS,
     )
-    data = open_data(replace(TERM, files=name), tmp_path, model=MODEL, log=lines.append)
+    data = open_data(
+        replace(TERM, files=name), ReadOptions(tmp_path, model=MODEL, log=lines.append)
+    )
     assert data.arrays["x"][:].tolist() == encode(TEXTS)
     assert data.batch_at(0)["x"].dtype == data.held_out()["x"].dtype == np.int32
     assert [line.partition(f"`{name}` ")[2] for line in lines[:2]] == [
@@ -113,9 +118,9 @@ def test_texts_are_tokenized_as_written(tmp_path, encode, ending):
 @pytest.mark.usefixtures("encode")
 def test_a_model_may_cut_on_the_left(tmp_path):
     encode = write_model(tmp_path / "model", truncation_side="left")
-    assert open_data(TERM, tmp_path, model=MODEL).arrays["x"][:].tolist() == encode(
-        TEXTS
-    )
+    assert open_data(TERM, ReadOptions(tmp_path, model=MODEL)).arrays["x"][
+        :
+    ].tolist() == encode(TEXTS)
 
 
 def test_a_head_with_few_tokens_does_not_hide_the_rest():
@@ -132,7 +137,9 @@ def test_long_texts_are_streamed_from_any_step(tmp_path, encode, monkeypatch):
     monkeypatch.setattr(convert, "ROWS_PER_BLOCK", 4)
     monkeypatch.setattr(text_column, "MAX_UNCACHED_ROWS", 0)
     term, logs = replace(TERM, held_out=0.25), ([], [])
-    data, again = (open_data(term, tmp_path, model=MODEL, log=x.append) for x in logs)
+    data, again = (
+        open_data(term, ReadOptions(tmp_path, model=MODEL, log=x.append)) for x in logs
+    )
     assert isinstance(data, opening.StreamedTable)
     batches = [data.held_out(), *map(data.batch_at, range(3))]
     pairs = [(x.tolist(), y) for b in batches for x, y in zip(*b.values(), strict=True)]
@@ -147,10 +154,14 @@ def test_other_roles_work_beside_a_text(tmp_path, encode):
     numbers = list(range(16))
     write(tmp_path / "notes.csv", note=TEXTS, label=numbers, n=numbers, ward=LABELS)
     term = replace(TERM, held_out=0.25, time="n", weight="n")
-    batch = open_data(term, tmp_path, 0, MODEL, MeanSquaredError()).held_out()
+    batch = open_data(
+        term, ReadOptions(tmp_path, model=MODEL, loss=MeanSquaredError())
+    ).held_out()
     assert batch["x"].tolist() == encode(TEXTS[12:])
     np.testing.assert_allclose([batch["y"], batch["w"] * 5.5], [numbers[12:]] * 2, 1e-6)
-    batch = open_data(replace(term, group="ward"), tmp_path, 0, MODEL).held_out()
+    batch = open_data(
+        replace(term, group="ward"), ReadOptions(tmp_path, model=MODEL)
+    ).held_out()
     assert batch["x"].tolist() in (encode(TEXTS[::2]), encode(TEXTS[1::2]))
     scheme = at_sites(replace(TERM, batch=16, partition=ByColumn("ward")))
     x = open_scheme_data(scheme, tmp_path).batch_at(0)["x"]
@@ -161,7 +172,9 @@ def test_other_roles_work_beside_a_text(tmp_path, encode):
 def test_a_change_in_the_middle_of_a_file_is_noticed(tmp_path):
     def read_checksums(word):
         write(tmp_path / "notes.csv", note=[*TEXTS, word, *TEXTS], label=["a"] * 33)
-        [file] = open_data(TERM, tmp_path, model=MODEL).fingerprint.files.values()
+        [file] = open_data(
+            TERM, ReadOptions(tmp_path, model=MODEL)
+        ).fingerprint.files.values()
         return file.checksums.tolist()
 
     assert read_checksums("good") == read_checksums("good") != read_checksums("poor")
@@ -218,9 +231,7 @@ def test_a_column_that_is_no_text_is_refused(tmp_path, text, message):
     with pytest.raises(DataError, match=message):
         open_data(
             replace(TERM, files="a.parquet", text=text),
-            tmp_path,
-            0,
-            MODEL if text else Mlp(),
+            ReadOptions(tmp_path, model=MODEL if text else Mlp()),
         )
 
 
@@ -241,7 +252,9 @@ def test_a_text_and_its_model_need_each_other(model, settings, message):
 
 
 def test_new_texts_are_tokenized_from_the_run_alone(tmp_path, encode):
-    saved = open_data(TERM, tmp_path, model=MODEL).fingerprint.preprocessing
+    saved = open_data(
+        TERM, ReadOptions(tmp_path, model=MODEL)
+    ).fingerprint.preprocessing
     run = TrainedRun(tmp_path / "run", Scheme("a", MODEL, TERM), 0, {}, False)
     run.directory.mkdir()
     (run.directory / "inputs.json").write_text(json.dumps(saved))
@@ -258,6 +271,7 @@ def test_new_texts_are_tokenized_from_the_run_alone(tmp_path, encode):
     ).tolist() == encode(typed)
 
 
-def test_a_cache_key_depends_on_all_of_a_name():
+def test_a_cache_key_depends_on_all_of_a_name(tmp_path):
     tables = Table("a.csv", "(y)"), Table("a.csv", "(y, text=None)")
-    assert len(set(map(convert.make_key, tables))) == 2
+    found = [load_cached(tmp_path, x, lambda x=x: x.target) for x in tables]
+    assert found == [table.target for table in tables]

@@ -8,8 +8,9 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy, Table
 from diamond.dsl.vocabulary.losses import MeanSquaredError
+from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.data import site_data
-from diamond.runtime.data.open_scheme import open_scheme_data
+from diamond.runtime.data.options import ReadOptions
 from diamond.runtime.data.table import open as table_open
 from diamond.runtime.data.table.reading import open_table
 from diamond.runtime.failures import DataError
@@ -26,20 +27,22 @@ def tables(tmp_path):
 
 def describe(column="", settings='files = "own.*"'):
     text = f"site {{ {settings}\ncolumns = [column(name = x, own = Own, {column})] }}"
-    description = read_site_data(Source("site.diamond", text))
-    return site_data.activate(lambda site: description)
+    return read_site_data(Source("site.diamond", text))
 
 
 def read(tables, column, role, settings=""):
-    with describe(column, settings):
-        config = site_data.apply_description(Table("own.*", **{role: ("x",)}))
-    [block], _ = open_table(config, tables.folder, MeanSquaredError(), print)
+    table = Table("own.*", **{role: ("x",)})
+    config = site_data.apply_description(table, describe(column, settings))
+    [block], _ = open_table(
+        config, ReadOptions(tables.folder, loss=MeanSquaredError(), log=print)
+    )
     return block.read_column("x").to_pylist()
 
 
-def open_site(tables, settings="", policy=None, blocks="", model="linear { }"):
+def open_site(tables, own, settings="", policy=None, blocks="", model="linear { }"):
     text = tables.write_scheme(f"partition = files\n{settings}", model) + f"\n{blocks}"
     options = {"log": tables.log.append, "policies": [policy] if policy else []}
+    options["descriptions"] = lambda site: own
     return open_scheme_data(load_text(text)[0], tables.folder, 0, 2, **options)
 
 
@@ -77,8 +80,9 @@ def test_codes_are_labels_or_their_numbers(tables, codes):
 
 def test_a_renamed_factor_keeps_its_order(tables):
     tables.write("own.parquet", Own=make_factor([*"abc"], "cba"), y=[1, 2, 4])
-    with describe("missing_values = [b]"):
-        data = open_site(tables, "categories = [x]; missing = drop")
+    data = open_site(
+        tables, describe("missing_values = [b]"), "categories = [x]; missing = drop"
+    )
     assert data.fingerprint.preprocessing["survey"].categories == (("c", "a"),)
 
 
@@ -88,8 +92,7 @@ def test_a_renamed_factor_keeps_its_order(tables):
 )
 def test_events_are_counted_in_the_studys_codes(tables, codes, setting):
     tables.write("own.csv", Own="YNY", age=[5, 7, 6], y=[1, 2, 4])
-    with describe(codes):
-        data = open_site(tables, f"event = x\n{setting}", model="cox { }")
+    data = open_site(tables, describe(codes), f"event = x\n{setting}", model="cox { }")
     assert data.fingerprint.flow[0]["events"] == 2
 
 
@@ -97,8 +100,14 @@ def test_conditions_see_the_sites_order_of_dates(tables):
     tables.write("own.csv", Own=["01/05/2024", "02/05/2024", "06/01/2024"], y=[1, 2, 4])
     where = 'inputs = []; where = [within(column = x, maximum = "2024-03-01")]'
     for order, count in (("month_first", 2), ("day_first", 1)):
-        with describe("", f'files = "own.csv"; dates = {order}'):
-            assert open_site(tables, where).counts[0].num_train == count
+        assert (
+            open_site(
+                tables, describe("", f'files = "own.csv"; dates = {order}'), where
+            )
+            .counts[0]
+            .num_train
+            == count
+        )
 
 
 @pytest.mark.parametrize(
@@ -113,32 +122,30 @@ def test_conditions_see_the_sites_order_of_dates(tables):
 )
 def test_errors_name_the_sites_own_place(tables, name, column, settings, message):
     tables.write("own.csv", **{name: [1, 2, "q"]}, y=[1, 2, 4])
-    with describe(column), pytest.raises(DataError, match=message):
-        open_site(tables, settings)
+    with pytest.raises(DataError, match=message):
+        open_site(tables, describe(column), settings)
 
 
 def test_a_description_is_never_ignored_in_silence(tables):
     tables.write("own.csv", Own=[1, 2], y=[1, 2])
-    with describe():
-        open_site(tables, "inputs = []")
-        assert "has `x`, which the scheme does not use" in tables.log[0]
-        with pytest.raises(DataError, match="not built yet"):
-            tables.open()
+    open_site(tables, describe(), "inputs = []")
+    assert "has `x`, which the scheme does not use" in tables.log[0]
+    with pytest.raises(DataError, match="not built yet"):
+        tables.open(descriptions=lambda site: describe())
 
 
 def test_a_policy_holds_for_the_sites_own_names(tables):
     tables.write("own.csv", Own=[1, 3, 2, 2] * 3, y=range(12))
     role, own = "categories = [x]", Policy(files=("own.csv",), columns=("Own", "y"))
-    with describe(CODES):
-        open_site(tables, role, own, "policy { columns = [x, y] }")
-        with pytest.raises(DataError, match="uses `Own`, but the policy's `columns`"):
-            open_site(tables, role, Policy(columns=("x", "y")))
-        with pytest.raises(DataError, match=r"own\.csv, but the policy's `files`"):
-            open_site(tables, role, Policy(files=("t0.*",)))
-    with describe(), pytest.raises(DataError, match="fewer than 5"):
-        open_site(tables, role, own)
-    with describe("", 'files = "../*"'), pytest.raises(DataError, match="outside"):
-        open_site(tables)
+    open_site(tables, describe(CODES), role, own, "policy { columns = [x, y] }")
+    with pytest.raises(DataError, match="uses `Own`, but the policy's `columns`"):
+        open_site(tables, describe(CODES), role, Policy(columns=("x", "y")))
+    with pytest.raises(DataError, match=r"own\.csv, but the policy's `files`"):
+        open_site(tables, describe(CODES), role, Policy(files=("t0.*",)))
+    with pytest.raises(DataError, match="fewer than 5"):
+        open_site(tables, describe(), role, own)
+    with pytest.raises(DataError, match="outside"):
+        open_site(tables, describe("", 'files = "../*"'))
 
 
 def test_caches_and_digests_follow_the_description(tables, monkeypatch):
@@ -146,8 +153,9 @@ def test_caches_and_digests_follow_the_description(tables, monkeypatch):
     tables.write("own.parquet", Own=[1, 3], y=[1, 2])
     digests = []
     for factor in (2, 3, 2.0):
-        with describe(f"factor = {factor}"):
-            fingerprint = open_site(tables, "scale = standard").fingerprint
+        fingerprint = open_site(
+            tables, describe(f"factor = {factor}"), "scale = standard"
+        ).fingerprint
         assert fingerprint.preprocessing["survey"].means == (2 * factor,)
         digests.append(fingerprint.digests)
     assert digests[0] == digests[2] != digests[1]

@@ -4,7 +4,6 @@ from diamond.compiler.cost.machine import Machine, find_transport
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.islands.wire_format import describe_pushes
 from diamond.compiler.program.estimates import add_flops
-from diamond.compiler.program.explain import explain
 from diamond.compiler.program.explain_runs import describe_times
 from diamond.dsl.vocabulary import Table
 from diamond.dsl.vocabulary.roles import count_sites, find_site_axis, is_masked
@@ -16,15 +15,6 @@ from diamond.runtime.data.explain import (
     describe_sites,
 )
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.policy import describe_metrics, describe_statistics
-from diamond.runtime.policy.masks import describe_masks
-from diamond.runtime.privacy.budget import (
-    count_allowed_steps,
-    describe_noise,
-    warn_of_delta,
-)
-from diamond.runtime.privacy.promise import TITLE, format_promise, make_promise
-from diamond.runtime.sums.explain import describe_passes
 from diamond.runtime.training.session import Session
 
 
@@ -33,8 +23,7 @@ def explain_session(session: Session, machine: Machine | None = None) -> str:
     shapes, is_on_cpu = session.step_shapes, session.scheme.accelerator is None
     plan = add_flops(session.estimate_activations(), session.task, shapes)
     transport = machine.transport if machine else find_transport(session.scheme)
-    passes = session.passes
-    sections = [describe_passes(passes, plan) if passes else explain(plan, transport)]
+    sections = [session.method.explain(plan, transport)]
     if (device := session.scheme.accelerator) is not None:
         size = count_peak_bytes(plan)
         sections.append(targets.describe_fit(device, size, "estimated"))
@@ -51,14 +40,11 @@ def explain_session(session: Session, machine: Machine | None = None) -> str:
     data = session.data
     if axis is not None and isinstance(data, SiteDataset) and _has_sites(session):
         sections.append(describe_sites(data, axis.name))
-    if sampling := session.sampling:
-        steps = count_allowed_steps(session.scheme.train.steps)
-        first, *rest = format_promise(make_promise(session.scheme))
-        noise = describe_noise(sampling, data, steps)
-        sections.append(
-            "\n  ".join([TITLE, first, noise, *warn_of_delta(sampling), *rest])
-        )
-    sections.append(describe_masks(session.scheme))
+    sections.append(session.method.describe_promise(session))
+    if is_masked(session.scheme):
+        from diamond.runtime.policy.masks import describe_masks
+
+        sections.append(describe_masks(session.scheme))
     if lines := list_disclosures(session):
         title = "what leaves a site besides its exchanges (`join` prints its own list)"
         sections.append("\n  ".join([title, *lines]))
@@ -75,6 +61,8 @@ def list_disclosures(session: Session) -> list[str]:
     scheme = session.scheme
     if count_sites(scheme) == 1 or not (_has_sites(session) or scheme.policy):
         return []
+    from diamond.runtime.policy.disclosure import describe_metrics, describe_statistics
+
     if is_masked(scheme):  # Such sites are served, and share no run directory.
         statistics = describe_statistics(scheme, session.data, has_digests=False)
         return [*statistics, "any losses, and the sums of its metrics (masked)"]

@@ -11,18 +11,13 @@ from diamond.compiler.compat import iter_inner_jaxprs
 from diamond.compiler.program.batches import split_examples
 from diamond.compiler.step.task import Task
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary import CrossEntropy, Population, Train
+from diamond.dsl.vocabulary import CrossEntropy, Population, Table, Train
 from diamond.dsl.vocabulary.evaluation import is_lower_better
 from diamond.dsl.vocabulary.roles import iter_strategies
 from diamond.dsl.vocabulary.tables import term_name
 from diamond.runtime.data import Dataset
 from diamond.runtime.data.dataset import LogFn, make_batch_shapes
 from diamond.runtime.data.sites import SiteDataset
-from diamond.runtime.data.table.comparison import (
-    WAY_OUT,
-    compare_sites,
-    format_differences,
-)
 from diamond.runtime.data.user_datasets import FunctionDataset, count_held_out
 from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
 from diamond.runtime.storage.run_layout import RunDirectory
@@ -82,11 +77,14 @@ def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
     Raises:
         DataError: If a column seems to mean other things at different sites.
     """
-    if len(scans := session.data.fingerprint.scans) < 2:
+    scans = session.data.fingerprint.scans
+    if len(scans) < 2 or not isinstance(session.scheme.data, Table):
         return
-    grave, _ = compare_sites(scans, session.scheme.data, note)
+    from diamond.runtime.data.table import comparison
+
+    grave, _ = comparison.compare_sites(scans, session.scheme.data, note)
     if grave:
-        text = "\n".join([*format_differences(grave), WAY_OUT])
+        text = "\n".join([*comparison.format_differences(grave), comparison.WAY_OUT])
         if not session.peers.run_on_first(run.list_saved_steps):
             raise DataError(text)
         note(f"warning: {text}")

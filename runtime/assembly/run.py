@@ -8,6 +8,7 @@ the scheme distills an ensemble, a second run then trains the student.
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import jax
 
@@ -15,22 +16,21 @@ from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
+from diamond.runtime.assembly.explanation import list_disclosures
+from diamond.runtime.assembly.methods import open_batches
+from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
 from diamond.runtime.buckets.homes import find_home
 from diamond.runtime.checkpoints import abstract_state
 from diamond.runtime.checkpoints.identity import describe_student
 from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.data.user_datasets import count_held_out
 from diamond.runtime.devices import limit_kept_memory
-from diamond.runtime.policy.daily_limit import collect_policies, enforce_policies
-from diamond.runtime.policy.disclosure import count_loss_steps, describe_exchanges
 from diamond.runtime.processes.elastic import check_partition
 from diamond.runtime.processes.peers import fail_together
 from diamond.runtime.storage.run_layout import DISCLOSURES
 from diamond.runtime.training.engine import Backend
-from diamond.runtime.training.explanation import list_disclosures
 from diamond.runtime.training.loop import train
 from diamond.runtime.training.metrics import MetricsCallback
-from diamond.runtime.training.preflight import check_sites, preflight, try_evaluation
 from diamond.runtime.training.result import TrainingResult
 from diamond.runtime.training.run_directory import open_run
 from diamond.runtime.training.run_store import RunStore, open_store
@@ -86,25 +86,23 @@ def run_session(
         )
     if may_resize:
         check_partition(scheme)
-    policies = collect_policies(scheme, ledger_dir or out, policies or {})
-    min_loss_steps = 1
     if peers.num_processes > 1:
         # Building the program is collective, and only some sites may have a policy that
         # makes them certify it below.
         _ = session.program
-        min_loss_steps = count_loss_steps(scheme, session.plan, policies.values())
-    limits = []
+    policies, limits, min_loss_steps = policies or {}, list[Any](), 1
     with fail_together(peers):
-        if session.engine == "mesh":
-            evaluates = count_held_out(session.data) > 0
-            limits = enforce_policies(
-                scheme, session.plan, policies, evaluates=evaluates
+        if policies or scheme.policy:
+            from diamond.runtime.policy.enforcement import limit_run
+
+            policies, limits, min_loss_steps = limit_run(
+                session, ledger_dir or out, policies
             )
-            # Bytes are counted from the plan, so the program has to match it. Nor may
-            # the choice of a period lead to a program that has not been checked.
-            if policies or find_adaptive_period(scheme):
-                with progress.show_activity("compiling"):
-                    session.certify()
+        # Bytes are counted from the plan, so the program has to match it. Nor may the
+        # choice of a period lead to a program that has not been checked.
+        if session.engine == "mesh" and (policies or find_adaptive_period(scheme)):
+            with progress.show_activity("compiling"):
+                session.certify()
     # Random weights only score chance, and a policy has not counted this evaluation.
     shows_start = session.task.load_weights is not None and pauses is None
     if shows_start:
@@ -131,13 +129,14 @@ def run_session(
     with opened_run as run, explain_memory:
         check_sites(session, run, progress.note)
         with fail_together(peers):
-            batches = session.open_batches(run, policies, progress.note)
+            batches = open_batches(session, run, policies, progress.note)
         engine = open_engine(session, progress.note)
         limit_kept_memory(sum(x.elements for x in engine.frozen_tensors))
         store = open_store(session, run, progress.note, session.engine, engine)
         if lines := list_disclosures(session):
-            sent = describe_exchanges(scheme, session.plan, session.passes)
-            store.meta[DISCLOSURES] = [*lines, *sent]
+            from diamond.runtime.policy.disclosure import describe_exchanges
+
+            store.meta[DISCLOSURES] = [*lines, *describe_exchanges(session)]
         if not session.regime.has_gradients:
             store.meta["way_out"] = "choose another output directory"
         if session.has_user_metrics and not count_held_out(session.data):

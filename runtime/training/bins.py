@@ -9,11 +9,14 @@ neither a count nor a difference between the total and some counts lies between 
 `min_rows - 1`.
 """
 
+from typing import Any
+
 import numpy as np
+from numpy.typing import NDArray
 
 from diamond.runtime.failures import DataError
-from diamond.runtime.sums.moments import Array
 
+Array = NDArray[Any]
 NUM_SCORE_BINS = 512
 
 

@@ -1,0 +1,327 @@
+"""Opens a scheme's data, including federated data that is spread over processes.
+
+Data can be distributed in two ways. With a `partition`, each *site*, an index along the
+outermost replica axis, has different examples. With a table `key`, each *party* has
+different columns of the same examples.
+
+If sites have separate files, a process opens only the files of the sites that it hosts.
+Processes then exchange metadata such as counts, shapes and digests, but no examples.
+"""
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Table
+from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
+from diamond.dsl.vocabulary.partition import Files
+from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.policy import Policy
+from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.roles import (
+    PARTY,
+    SITE,
+    count_sites,
+    find_party_axis,
+    get_partition,
+)
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.sums import has_classes
+from diamond.runtime.assembly.sources import find_scan_format, find_source
+from diamond.runtime.data.dataset import (
+    NO_TARGET,
+    Dataset,
+    GatherResults,
+    LogFn,
+    gather_locally,
+    no_log,
+)
+from diamond.runtime.data.old_formats import CURRENT, Rules
+from diamond.runtime.data.open import explain_missing_library
+from diamond.runtime.data.options import Descriptions, ReadOptions
+from diamond.runtime.data.site_encodings import has_scans
+from diamond.runtime.data.site_summaries import (
+    coalesce,
+    combine_local_sites,
+    list_local_sites,
+)
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.user_datasets import restore_tree
+from diamond.runtime.failures import DataError
+
+if TYPE_CHECKING:
+    from diamond.runtime.data.limits import DataLimits
+
+
+def open_scheme_data(
+    scheme: Scheme,
+    root: Path,
+    rank: int = 0,
+    num_processes: int = 1,
+    log: LogFn = no_log,
+    gather_results: GatherResults = gather_locally,
+    policies: Sequence[Policy] = (),
+    rules: Rules = CURRENT,
+    descriptions: Descriptions | None = None,
+) -> Dataset:
+    """Opens the part of a scheme's data that this process needs.
+
+    With `partition = files`, the result describes only the local sites until it is
+    passed through `gather_site_metadata`.
+
+    Args:
+        scheme: A scheme that declares data.
+        root: Directory of the scheme. All data files must be inside it.
+        rank: Index of this process.
+        num_processes: Number of processes. Each hosts a contiguous range of sites.
+        log: Receives progress messages, e.g. about slow file conversions.
+        gather_results: Runs a function in every process and returns all results.
+        policies: Limits on the local sites' data, besides those of the scheme's own
+            policy. They are checked before anything is handed to `gather_results`.
+        rules: Those of the format in which the run began.
+        descriptions: The sites' own descriptions of their tables, if they have any.
+
+    Raises:
+        DataError: If the data is missing or invalid, or a policy forbids its use.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Digits
+        >>> scheme = Scheme("digits", data=Digits(batch=4))
+        >>> open_scheme_data(scheme, Path(".")).batch_at(0)["x"].shape
+        (4, 8, 8, 1)
+    """
+    scheme = _fill_loss_and_batch(scheme)
+    config, num_sites = scheme.data, count_sites(scheme)
+    assert config is not None
+    local_sites = list_local_sites(rank, num_processes, num_sites)
+    opener = _make_opener(scheme, root, log, policies, rules, descriptions)
+    if opener.options.partition == Files():
+        return opener.open_sites(local_sites, gather_results)
+    if not isinstance(config, Table) or config.key is None:
+        return opener.open_whole(local_sites)
+    if config.target is None:
+        raise DataError(NO_TARGET)
+    with explain_missing_library("table", "pyarrow"):
+        from diamond.runtime.data.table.join import Parties, join_tables
+    parties = Parties(*_find_parties(scheme, rank, num_processes), gather_results)
+    return join_tables(config, opener.options, parties)
+
+
+def _fill_loss_and_batch(scheme: Scheme) -> Scheme:
+    """Gives the readers a loss and a batch, where the model has no use for them."""
+    config, train, regime = scheme.data, scheme.train, find_regime(scheme.model)
+    if not isinstance(config, Table | Arrays | Digits):
+        return scheme
+    if not regime.has_gradients:
+        loss = (
+            CrossEntropy() if has_classes(scheme.model, config) else MeanSquaredError()
+        )
+        train = replace(train, loss=loss)
+    if regime.step_reads_all_rows:  # One row for each site fits wherever a pass does.
+        config = replace(config, batch=count_sites(scheme))
+    return replace(scheme, data=config, train=train)
+
+
+def open_present_sites(
+    scheme: Scheme, root: Path, log: LogFn = no_log, policies: Sequence[Policy] = ()
+) -> Dataset | None:
+    """Opens data for `diamondc explain` on a machine that lacks some sites' files.
+
+    Returns:
+        A dataset in which the first available site substitutes for the absent ones,
+        which suffices for planning. None if all sites or no sites are absent.
+
+    Raises:
+        DataError: If the data is invalid, a policy forbids its use, or a party's files
+            are absent.
+    """
+    scheme = _fill_loss_and_batch(scheme)
+    config = scheme.data
+    if isinstance(config, Table) and config.key is not None:
+        # Parties have different columns, so none can substitute for another.
+        parties, _ = _find_parties(scheme, rank=0, num_processes=1)
+        for party in parties:
+            pattern = config.files.replace(PARTY, str(party))
+            if _is_absent(root, pattern):
+                raise DataError(
+                    f"no file matches `{pattern}` in {root.absolute()}, and the model "
+                    f"depends on the columns of party {party}: add a table with these "
+                    "columns, your keys and dummy values"
+                )
+    if config is None or not isinstance(get_partition(scheme), Files):
+        return None
+    sites = range(count_sites(scheme))
+    present = [site for site in sites if _has_files(config, site, root)]
+    absent = tuple(site for site in sites if site not in present)
+    if not present or not absent:
+        return None
+    opener = _make_opener(scheme, root, log, policies)
+    return opener.open_sites(present, gather_locally, absent)
+
+
+def _has_files(config: Data, site: int, root: Path) -> bool:
+    patterns = _fill_site_patterns(config, site).values()
+    return not all(_is_absent(root, pattern) for pattern in patterns)
+
+
+def _is_absent(root: Path, pattern: str) -> bool:
+    try:
+        return not any(root.glob(pattern))
+    except (ValueError, OSError, NotImplementedError):
+        return False  # opening the files reports the invalid pattern
+
+
+@dataclasses.dataclass(frozen=True)
+class _Opener:
+    """Takes a scheme's data through the phases of its `Source`, under any policies."""
+
+    scheme: Scheme
+    options: ReadOptions
+    limits: "DataLimits | None"
+    descriptions: Descriptions | None
+
+    def open_whole(self, local_sites: Sequence[int]) -> Dataset:
+        """Opens data of which every process reads all, and deals it to any sites."""
+        config: Any = self.scheme.data
+        whole, num_sites = self._read(config), count_sites(self.scheme)
+        data = find_source(config).open(whole, self.options, num_sites)
+        if self.limits is None:
+            return data
+        if not isinstance(sites := getattr(data, "flat", data), SiteDataset):
+            self.limits.check_weights(data)
+            return data
+        from diamond.runtime.policy.admission import check_share
+
+        for site in local_sites:
+            with self._name_site_in_errors(site):
+                check_share(self.limits, sites.datasets[site], whole)
+        return restore_tree(data, replace(sites, min_rows=self.limits.min_rows))
+
+    def open_sites(
+        self, sites: Sequence[int], gather: GatherResults, absent: tuple[int, ...] = ()
+    ) -> Dataset:
+        """Opens the files of `sites`, so that all sites encode their examples alike."""
+        scheme, limits, first = self.scheme, self.limits, sites[0]
+        config: Any = scheme.data
+        source, read = find_source(config), dict[int, Any]()
+        own: list[Any] = [None] * count_sites(scheme)
+
+        def scan_sites() -> list[Any]:
+            # Files are read inside the gather, so that a failure reaches every process.
+            for site in sites:
+                site_config = self._make_site_config(site)
+                with self._name_site_in_errors(site):
+                    read[site] = self._read(site_config)
+                    own[site] = source.scan(read[site])
+            return own
+
+        by_process = (gather if has_scans(scheme) else gather_locally)(scan_sites)
+        scans = coalesce(own, by_process, find_scan_format(config).check)
+        is_whole = all(scans)
+        if len(by_process) == 1:  # `explain` estimates the sites without files here.
+            scans = [scan or scans[first] for scan in scans]
+        open_site, opened = source.agree(scheme, read, scans, is_whole), {}
+        for site in sites:
+            with self._name_site_in_errors(site):
+                # All sites have the same classes, so one list of them is enough.
+                log = self.options.log if site == first else no_log
+                opened[site] = open_site(site, log)
+                if limits:
+                    limits.check_weights(opened[site])
+        opened = {s: opened.get(s, opened[first]) for s in sorted((*sites, *absent))}
+        data = combine_local_sites(
+            opened, len(own), scheme, hides_file_names=bool(limits)
+        )
+        told = replace(
+            data.fingerprint, scans=dict(enumerate(scans)) if is_whole else {}
+        )
+        min_rows = limits.min_rows if limits else 1
+        data = replace(data, fingerprint=told, min_rows=min_rows, absent_sites=absent)
+        return restore_tree(read[first], data)
+
+    def _read(self, config: Data) -> Any:
+        source = find_source(config)
+        if self.limits is None:
+            return source.read(config, self.options)
+        from diamond.runtime.policy.admission import read_within_limits
+
+        return read_within_limits(self.limits, source, config, self.options)
+
+    def _make_site_config(self, site: int) -> Any:
+        """Specializes the data's settings to one site's files and share of a batch."""
+        config: Any = self.scheme.data
+        changes: dict[str, Any] = _fill_site_patterns(config, site)
+        if not isinstance(config, PluginData):
+            changes["batch"] = config.batch // count_sites(self.scheme)
+        config = replace(config, **changes, partition=None)
+        if self.descriptions is None:
+            return config
+        from diamond.runtime.data.site_data import apply_description
+
+        return apply_description(config, self.descriptions(site), site)
+
+    @contextlib.contextmanager
+    def _name_site_in_errors(self, site: int) -> Iterator[None]:
+        try:
+            yield
+        except DataError as error:
+            text = str(error)
+            if self.descriptions:
+                from diamond.runtime.data.site_data import name_own_columns
+
+                text = name_own_columns(text, self.descriptions(site))
+            share = f", which has 1/{count_sites(self.scheme)} of each batch"
+            share = "" if find_regime(self.scheme.model).step_reads_all_rows else share
+            raise DataError(f"site {site}{share}: {text}") from error
+
+
+def _make_opener(
+    scheme: Scheme,
+    root: Path,
+    log: LogFn,
+    policies: Sequence[Policy],
+    rules: Rules = CURRENT,
+    descriptions: Descriptions | None = None,
+) -> _Opener:
+    train, partition, limits = scheme.train, get_partition(scheme), None
+    if policies or scheme.policy:
+        from diamond.runtime.data.limits import make_limits
+
+        limits = make_limits(scheme, root, policies)
+    if descriptions and not (isinstance(scheme.data, Table) and partition == Files()):
+        raise DataError(
+            "--site-data is not built yet for other data than a table with "
+            "`partition = files`: omit it, or change the scheme"
+        )
+    settings = train.seed, log, scheme.model, train.loss, train.pretrained, partition
+    options = ReadOptions(root, *settings, train.privacy is not None, rules)
+    return _Opener(scheme, options, limits, descriptions)
+
+
+def _find_parties(
+    scheme: Scheme, rank: int, num_processes: int
+) -> tuple[list[int], int]:
+    """Returns the parties that process `rank` hosts, and the total party count."""
+    axis = find_party_axis(scheme)
+    assert axis is not None, "`check_parties` rejects a key without parties"
+    sizes = [mesh_axis.size for mesh_axis in scheme.mesh]
+    index = scheme.mesh.index(axis)
+    num_devices, stride = math.prod(sizes), math.prod(sizes[index + 1 :])
+    # Each process owns a contiguous range of devices, in row-major mesh order.
+    devices = range(
+        rank * num_devices // num_processes, (rank + 1) * num_devices // num_processes
+    )
+    return sorted({device // stride % axis.size for device in devices}), axis.size
+
+
+def _fill_site_patterns(config: Data, site: int) -> dict[str, str]:
+    """Returns the data settings that contain `{site}`, with it replaced."""
+    return {
+        name: value.replace(SITE, str(site))
+        for name, value in dataclasses.asdict(config).items()
+        if isinstance(value, str) and SITE in value
+    }

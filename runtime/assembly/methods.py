@@ -1,0 +1,95 @@
+"""Chooses how a scheme's steps learn, and what they read. See `Method`."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl import plugins
+from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary.tables import find_term
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.processes import Peers
+from diamond.runtime.processes.peers import fail_together
+from diamond.runtime.storage.run_layout import PRIVACY_FILE, RunDirectory
+from diamond.runtime.training.session import GRADIENTS, Method, Session
+
+
+def choose_gradients(scheme: Scheme) -> Method:
+    """Returns the method of a model that learns by gradients, with noise or without."""
+    if scheme.train.privacy is None:
+        return GRADIENTS
+    from diamond.runtime.privacy.method import PrivateGradients
+
+    return PrivateGradients()
+
+
+def open_sums(
+    scheme: Scheme,
+    data: Dataset,
+    peers: Peers,
+    options: ReadOptions,
+    policies: Sequence[Policy],
+) -> Session:
+    """Returns the session of a model that learns by sums, within any policies."""
+    from diamond.runtime.policy.enforcement import limit_passes
+    from diamond.runtime.sums.method import open_session
+
+    session = open_session(scheme, data, options)
+    with fail_together(peers):
+        limit_passes(session, options.root, policies)
+    return session
+
+
+def name_user_sums(scheme: Scheme, algorithm: Any) -> Scheme:
+    """Returns the scheme with a model `sums` that stands for the user's algorithm."""
+
+    def sums(columns: Any) -> Any:
+        return algorithm
+
+    plugins.model(sums)
+    entry = find_term("sums", "model")
+    assert entry is not None
+    return replace(scheme, model=entry.term())
+
+
+def open_batches(
+    session: Session,
+    run: RunDirectory,
+    policies: Mapping[Path, Policy],
+    note: LogFn,
+    *,
+    is_served: bool = False,
+) -> Dataset:
+    """Returns what the steps of a run read: its data, or secret samples of it.
+
+    A run without `privacy` is checked too, since a policy or the directory of a private
+    run may forbid its steps. `privacy/budget.py` explains the arguments and errors.
+    """
+    if not (policies or _concerns_privacy(session.scheme, run)):
+        return session.data
+    from diamond.runtime.privacy import budget, method
+
+    scheme, data, count = session.scheme, session.data, session.peers.num_processes
+    sampling = method.find_sampling(session)
+    return budget.open_batches(
+        scheme, data, sampling, run, policies, note, count, is_served=is_served
+    )
+
+
+def record_promise(scheme: Scheme, run: RunDirectory) -> None:
+    """Records the promise of a coordinator, which draws no samples itself.
+
+    Raises:
+        SetupError: If the directory has a private run that has drawn some.
+    """
+    if _concerns_privacy(scheme, run):
+        from diamond.runtime.privacy.promise import write_promise
+
+        write_promise(run.path, scheme)
+
+
+def _concerns_privacy(scheme: Scheme, run: RunDirectory) -> bool:
+    return scheme.train.privacy is not None or (run.path / PRIVACY_FILE).exists()

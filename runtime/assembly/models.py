@@ -1,0 +1,96 @@
+"""Builds the task of a scheme, whichever framework its model comes from.
+
+The core builds tasks from Flax modules. A PyTorch module or an imported folder first
+becomes such a module, and pretrained weights are loaded into the finished task. Both
+are the hub's work, which is loaded only for a scheme that needs it.
+"""
+
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from diamond.compiler.step.batch_tree import Template
+from diamond.compiler.step.task import BatchShapes, Task
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.imported import get_folder
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.tasks.decomposition import ReadBatch
+from diamond.runtime.tasks.user_parts import UserParts
+
+
+class Examples(NamedTuple):
+    """What is known of the batches of a task. See `UserParts.make_task`."""
+
+    data: Dataset | None
+    shapes: BatchShapes
+    read_batch: ReadBatch | None
+    template: Template
+
+
+class BuiltTask(NamedTuple):
+    """A task, and what a run records of the parts that it was built from.
+
+    Attributes:
+        task: The model, loss and optimizer as pure functions.
+        parts: Those of the three that are not built in, as JAX runs them.
+        files: The files that the run keeps of a model that is a graph.
+        weights: A digest of initial weights that may differ between processes.
+    """
+
+    task: Task
+    parts: UserParts
+    files: Mapping[str, bytes] = {}
+    weights: Mapping[str, str] = {}
+
+
+def add_imported(scheme: Scheme, root: Path, parts: UserParts) -> UserParts:
+    """Returns `parts` with the scheme's imported model, unless they have a model.
+
+    Raises:
+        DataError: If a file of the model's folder is missing, unsafe or corrupt.
+        InvalidSchemeError: If `train` has groups that the model cannot start with.
+    """
+    if get_folder(scheme.model) is None:
+        return parts
+    from diamond.runtime.weights.imported import open_imported
+
+    model = open_imported(scheme, root)
+    return replace(parts, model=model) if parts.model is None else parts
+
+
+def build_task(
+    scheme: Scheme,
+    parts: UserParts,
+    examples: Examples,
+    options: ReadOptions,
+    has_own_data: bool = False,
+) -> BuiltTask:
+    """Builds the model, loss and optimizer, starting from any pretrained weights.
+
+    Args:
+        scheme: The training configuration, with its lengths in steps.
+        parts: The user's own parts, as `add_imported` returns them.
+        examples: The batches that the task will get.
+        options: Where weights are read, and by which rules.
+        has_own_data: Whether the batches are those of `diamond.dataset`, whose images
+            need not have their channels last.
+
+    Raises:
+        ValueError: If the model, data, loss and optimizer are incompatible.
+    """
+    parts = parts.with_plugins(scheme)
+    model: Any = parts.model
+    # Nobody can have made a part with PyTorch without importing it.
+    is_foreign = hasattr(model, "graph_model") or "torch" in sys.modules
+    if not (is_foreign or scheme.train.pretrained):
+        return BuiltTask(parts.make_task(scheme, *examples), parts)
+    from diamond.runtime.tasks import front_ends
+    from diamond.runtime.weights.imported import start_model
+
+    parts = front_ends.convert_for_training(scheme, parts, has_own_data)
+    task = start_model(parts.make_task(scheme, *examples), parts.model, scheme, options)
+    files = front_ends.collect_model_files(parts.model)
+    return BuiltTask(task, parts, files, front_ends.describe_weights(parts.model))

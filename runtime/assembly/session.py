@@ -1,0 +1,232 @@
+"""Turns a checked scheme into a `Session`: opens its data and builds its task."""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from diamond.compiler.program.overlap_plan import (
+    can_overlap,
+    has_delayed_means,
+)
+from diamond.compiler.step.batch_tree import Template
+from diamond.dsl.vocabulary import Epochs, Policy, Quorum, Scheme
+from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.scheme import student_of
+from diamond.dsl.vocabulary.tables import term_name
+from diamond.runtime import devices
+from diamond.runtime.assembly import loading, methods, models
+from diamond.runtime.checkpoints.identity import describe_settings
+from diamond.runtime.data import Dataset
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.old_formats import Rules
+from diamond.runtime.data.open import convert_epochs
+from diamond.runtime.data.options import Descriptions, ReadOptions
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.user_arrays import FORMS
+from diamond.runtime.failures import (
+    InvalidSchemeError,
+    SetupError,
+    wrap_value_errors,
+)
+from diamond.runtime.processes import ALONE, Peers, placement
+from diamond.runtime.processes.peers import (
+    check_same_settings,
+    fail_together,
+    share_links,
+)
+from diamond.runtime.tasks.model_inputs import CALL, describe_call
+from diamond.runtime.tasks.task import make_task
+from diamond.runtime.tasks.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.training.options import check_options, count_mesh_devices
+from diamond.runtime.training.session import Session
+
+_NO_OVERLAP_MESSAGE = (
+    "--overlap has no effect here: it needs `pipelined`, or `local` with a delay, over "
+    "an all-reduce of several replicas, on the mesh engine"
+)
+
+
+def open_session(
+    scheme: Scheme,
+    root: Path,
+    *,
+    engine: str | None = "mesh",
+    num_devices: int | None = None,
+    force_virtual: bool = False,
+    peers: Peers = ALONE,
+    overlap: bool | None = None,
+    user_parts: UserParts = NO_USER_PARTS,
+    user_data: Dataset | None = None,
+    note: LogFn = no_log,
+    run_dir: Path | None = None,
+    policies: Sequence[Policy] = (),
+    descriptions: Descriptions | None = None,
+    rules: Rules | None = None,
+) -> Session:
+    """Loads a scheme's data, initializes the devices and builds the task.
+
+    Call this before anything else uses a JAX device, and on all processes together.
+
+    Args:
+        scheme: A scheme that has passed the static checks.
+        root: Directory against which paths in the scheme are resolved.
+        engine: `"mesh"` to set up all devices of the mesh. `"reference"` needs only one
+            device, as does None, for a session that is only planned.
+        num_devices: Mesh size that the caller expects, or None to accept any.
+        force_virtual: Whether to force virtual CPU devices, to compile without running.
+        peers: The connected process group.
+        overlap: Whether collectives whose results are applied with a delay run
+            concurrently with later steps. None enables this for multi-process runs if
+            possible.
+        user_parts: A user-defined model, loss or optimizer that overrides the scheme's.
+        user_data: A dataset that overrides the scheme's, or None.
+        note: Receives messages about slow preparation, such as converting data files.
+        run_dir: The run that may be resumed, whose format decides how data is read.
+        policies: Limits on the local sites' data, besides the scheme's own.
+        descriptions: The sites' own descriptions of their tables, if they have any.
+        rules: Those of an old format, in place of what `run_dir` tells.
+
+    Raises:
+        SetupError: If devices are missing, or the processes cannot divide the mesh or
+            have different settings.
+        InvalidSchemeError: If the model, data and loss are incompatible.
+        DataError: If the data cannot be loaded.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Digits, Mlp
+        >>> scheme = Scheme("tiny", Mlp(width=8, layers=1), Digits(batch=32))
+        >>> open_session(scheme, Path(".")).plan.num_parameters
+        610
+    """
+    num_processes = peers.num_processes
+    check_options(scheme, engine, num_devices, num_processes)
+    regime = find_regime(scheme.model)
+    if precision := regime.precision:
+        scheme = replace(scheme, train=replace(scheme.train, precision=precision))
+    wants_overlap = num_processes > 1 if overlap is None else overlap
+    has_twins = wants_overlap and engine == "mesh" and has_delayed_means(scheme)
+    has_quorum = any(isinstance(b.redundancy, Quorum) for b in scheme.replicas)
+    if engine is not None and has_quorum:
+        note(
+            "`quorum` has no effect in a single program, where no replica can be late: "
+            "it applies under `diamondc launch --engine actors`"
+        )
+    with fail_together(peers):
+        parts = models.add_imported(scheme, root, user_parts)
+    options = ReadOptions(
+        root, log=note, rules=rules or loading.read_rules(run_dir, peers)
+    )
+    scheme = loading.keep_old_scheme(scheme, options)
+    data, template = loading.load_data(
+        scheme, options, user_data, peers, policies, user_parts, descriptions
+    )
+    counts_epochs = isinstance(scheme.train.steps, Epochs)
+    with wrap_value_errors():
+        scheme = convert_epochs(scheme, data)
+    if num_processes > 1:
+        # Compare before setting up devices, where a mismatch would fail obscurely.
+        settings = describe_settings(scheme, data.fingerprint)
+        check_same_settings(peers, {**settings, "--overlap": str(has_twins)})
+        scheme = replace(scheme, hardware=share_links(peers, scheme.hardware))
+        if not regime.is_on_host:
+            placement.share_gpus(peers, count_mesh_devices(scheme) // num_processes)
+
+    # Initialize the backend before building the model creates any array.
+    prepare_devices = functools.partial(
+        devices.prepare_devices,
+        count_mesh_devices(scheme) if engine == "mesh" else 1,
+        precision=scheme.train.precision,
+        force_virtual=force_virtual,
+        num_processes=num_processes,
+        on_cpu=regime.is_on_host,
+    )
+    try:
+        prepare_devices(with_twins=has_twins)
+    except SetupError:
+        if overlap or not has_twins:
+            raise
+        # The user's XLA_FLAGS may allow too few devices for twins. Overlap was only a
+        # default, so do without it.
+        has_twins = False
+        prepare_devices()
+
+    with wrap_value_errors():
+        inputs = loading.collect_inputs(scheme, data, options.rules)
+        if regime.has_gradients:
+            session = _open_gradients(scheme, data, template, parts, peers, options)
+        elif parts.with_plugins(scheme) != NO_USER_PARTS:
+            raise InvalidSchemeError(
+                f"`{term_name(scheme.model)}` learns by sums, and takes no model, "
+                "loss, optimizer or metrics from Python: omit them"
+            )
+        else:
+            session = methods.open_sums(scheme, data, peers, options, policies)
+        inputs |= session.inputs
+        inputs |= loading.describe_start(scheme, options, inputs.get("tokenizer"))
+        session = replace(
+            session,
+            peers=peers,
+            engine=engine,
+            has_twins=has_twins,
+            inputs=inputs,
+            counts_epochs=counts_epochs,
+        )
+        if overlap and not (has_twins and can_overlap(session.plan)):
+            raise InvalidSchemeError(_NO_OVERLAP_MESSAGE)
+        return session
+
+
+def _open_gradients(
+    scheme: Scheme,
+    data: Dataset,
+    template: Template,
+    parts: UserParts,
+    peers: Peers,
+    options: ReadOptions,
+) -> Session:
+    """Returns the session of a model that learns by gradients, with any student."""
+    student = None
+    if scheme.distill is not None:
+        _check_distillation(parts.with_plugins(scheme))
+        student_scheme = student_of(scheme)
+        student = Session(student_scheme, data, make_task(student_scheme, data), peers)
+    # A process that holds only its own site's data cannot read a full sample batch.
+    has_all_data = not isinstance(data, SiteDataset) or data.has_all_sites
+    read_batch = (lambda: data.batch_at(0)) if has_all_data else None
+    shapes, has_own_data = (
+        data.example_shapes(),
+        FORMS in data.fingerprint.preprocessing,
+    )
+    examples = models.Examples(data, shapes, read_batch, template)
+    task, parts, files, weights = models.build_task(
+        scheme, parts, examples, options, has_own_data
+    )
+    inputs = {CALL: describe_call(parts.loss, template, shapes)} if has_own_data else {}
+    description = parts.describe(task)
+    if description and peers.num_processes > 1:
+        check_same_settings(peers, {**description, **weights})
+    return Session(
+        scheme,
+        data,
+        task,
+        student=student,
+        user_parts=description,
+        inputs=inputs,
+        has_user_metrics=bool(parts.metrics),
+        method=methods.choose_gradients(scheme),
+        model_files=files,
+    )
+
+
+def _check_distillation(parts: UserParts) -> None:
+    if parts.model is not None:
+        raise InvalidSchemeError(
+            "`distill` supports only built-in models; support for others is not built "
+            "yet: remove it, or use one of them"
+        )
+    if parts.loss or parts.metrics:
+        raise InvalidSchemeError(
+            "`distill` supports only the scheme's loss and metrics; support for others "
+            "is not built yet: remove it, or use those"
+        )

@@ -1,0 +1,87 @@
+"""Finds the `Source` of each kind of data, and opens data that is not spread at all.
+
+To add a kind of data, write its reader and give it a row in `data/open.py`, or here if
+it belongs to an application. Sites then need nothing more, unless they have to agree on
+more than their tokenizer and their classes, as they do for tables.
+"""
+
+from typing import Any
+
+from diamond.dsl.vocabulary.data import Chats, Data, Table
+from diamond.dsl.vocabulary.imported import get_folder
+from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.tables import check_implementations
+from diamond.runtime.data import site_encodings
+from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.data.open import READERS, explain_missing_library, read_examples
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.partition import partition_dataset, to_rows
+from diamond.runtime.data.sites import SiteDataset
+from diamond.runtime.data.source import ScanFormat, Source
+from diamond.runtime.data.user_datasets import restore_tree
+from diamond.runtime.failures import DataError
+
+
+def open_data(config: Data, options: ReadOptions) -> Dataset:
+    """Returns the dataset that `config` describes, or raises `DataError`.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Digits
+        >>> open_data(Digits(batch=32), ReadOptions()).batch_at(7)["x"].shape
+        (32, 8, 8, 1)
+    """
+    source = find_source(config)
+    return source.open(source.read(config, options), options, 1)
+
+
+def find_source(config: Data) -> Source:
+    """Returns the functions that open data with these settings."""
+    if not isinstance(config, Table):
+        return EXAMPLES
+    with explain_missing_library("table", "pyarrow"):
+        from diamond.runtime.data.table.sites import TABLES
+    return TABLES
+
+
+def find_scan_format(config: Data | None) -> ScanFormat:
+    """Returns how the scans of such data are checked, which needs no extra."""
+    if not isinstance(config, Table):
+        return site_encodings.ENCODINGS
+    from diamond.runtime.data.table.scans import TABLE_SCANS
+
+    return TABLE_SCANS
+
+
+def _read(config: Any, options: ReadOptions) -> Dataset:
+    """Reads any data but a table. Examples that go to sites are numbered."""
+    if isinstance(config, Chats):
+        with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
+            from diamond.runtime.data.chats import open_chats
+
+            data: Dataset = open_chats(config, options)
+    else:
+        if get_folder(options.model):
+            from diamond.runtime.data.imported import fit_to_model
+
+            config, options = fit_to_model(config, options)
+        data = read_examples(config, options)
+    if isinstance(getattr(data, "flat", None), SiteDataset):
+        raise DataError("move `partition` from the plugin to the scheme's `data` block")
+    return restore_tree(data, to_rows(data)) if options.partition else data
+
+
+def _deal(data: Dataset, options: ReadOptions, num_sites: int) -> Dataset:
+    if options.partition is None:
+        return data
+    sites = partition_dataset(to_rows(data), options.partition, num_sites)
+    return restore_tree(data, sites)
+
+
+EXAMPLES = Source(_read, _deal, site_encodings.scan_encoding, site_encodings.agree)
+
+# Fails at import if the language gains a kind of data that nothing reads.
+check_implementations(
+    "data",
+    (*READERS, Table, Chats, *PluginData.__subclasses__()),
+    "READERS of runtime/data/open.py",
+)

@@ -1,0 +1,149 @@
+"""The rules by which a run that an earlier release began keeps reading its data.
+
+A run's weights belong to the way in which it has read its data, even where that way was
+wrong. So a run keeps the rules of the format in which it began, and warns where they
+misread something. `Rules` lists every difference, and a reader asks the field that
+concerns it. The functions below are the old readers themselves, and those for tables
+are in `table/format_1.py`.
+"""
+
+import contextlib
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from diamond.dsl.vocabulary.arguments import Unlisted
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.regime import find_regime
+from diamond.dsl.vocabulary.roles import list_cohort_settings
+from diamond.runtime.data import corpus
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.data.paths import find_files
+from diamond.runtime.failures import DataError, as_data_error
+
+T = TypeVar("T")
+# A reader that has applied an old rule adds one of these to `inputs.json`, where it
+# outlasts the checkpoints of that format.
+FORMAT_1_MARKER, FORMAT_2_MARKER = {"format": 1}, {"format": 2}
+
+
+class Rules(NamedTuple):
+    """The ways in which a run departs from how a new run reads its data.
+
+    Attributes:
+        widens_integers: Booleans and narrow integers become 32-bit integers.
+        reads_raw_text: Every matching file is text as it is stored, even if it is
+            hidden or compressed, and a separator inside a file cuts attention.
+        reads_raw_images: Deep pixels are clipped at 255, transparency is ignored, and
+            folders such as `train`, `val` and `@eaDir` may be classes.
+        guesses_types: pyarrow guesses the type of each column in each file of a table,
+            so `01` is 1, and a column without a name is an input.
+        misreads_configs: A pretrained model is that of `restate_format_1`, and its
+            files are not checked.
+        lacks_cohorts: For learning by sums, levels sort as text, rows without a
+            category are the reference, means ignore weights, and `inputs = []` takes
+            all columns.
+        keeps_rough_errors: A regression takes no further pass for its standard errors.
+    """
+
+    widens_integers: bool = False
+    reads_raw_text: bool = False
+    reads_raw_images: bool = False
+    guesses_types: bool = False
+    misreads_configs: bool = False
+    lacks_cohorts: bool = False
+    keeps_rough_errors: bool = False
+
+    def narrow(self, config: object) -> "Rules":
+        """Returns the rules for some data. A setting that a rule predates ends it."""
+        if not isinstance(config, Table) or list_cohort_settings(config):
+            return self._replace(guesses_types=False, lacks_cohorts=False)
+        dialect = config.encoding, config.separator, config.header, config.quotes
+        forms = config.decimal, config.dates, config.target_type, *config.missing_values
+        is_plain = all(setting is None for setting in (*dialect, *forms))
+        return self._replace(guesses_types=self.guesses_types and is_plain)
+
+    def unset_empty_inputs(self, config: T, model: object) -> T:
+        """Keeps the old meaning of `inputs = []`, which gradient descent also has."""
+        is_old = self.narrow(config).lacks_cohorts or find_regime(model).has_gradients
+        if is_old and isinstance(config, Table) and config.inputs == ():
+            return replace(config, inputs=Unlisted())
+        return config
+
+
+CURRENT = Rules()
+FORMAT_2 = Rules(lacks_cohorts=True, keeps_rough_errors=True)
+FORMAT_1 = Rules(*[True] * len(Rules._fields))
+
+
+def find_rules(number: int | None) -> Rules:
+    """Returns the rules of a run that began in the format with this number."""
+    return {1: FORMAT_1, 2: FORMAT_2}.get(number or 0, CURRENT)
+
+
+def warn(log: LogFn, fault: str) -> None:
+    """Tells the user of something that the run reads wrongly."""
+    log(
+        f"warning: this run reads its data as diamondc 0.1.0 did, so {fault}: train "
+        "in a new directory to read it correctly"
+    )
+
+
+def read_corpus(
+    root: Path, pattern: str, log: LogFn
+) -> tuple[list[Path], list[corpus.Bytes]]:
+    """Returns all matching files, and their bytes as stored."""
+    paths = find_files(root, pattern)
+    with as_data_error("the text cannot be read"):
+        texts = [np.fromfile(path, np.uint8) for path in paths]
+    visible: set[Path] = set()
+    with contextlib.suppress(DataError):  # all are hidden
+        visible.update(find_files(root, pattern, skips_hidden=True))
+    marks = (re.escape(mark) for pair in corpus.ENCODINGS.values() for mark in pair)
+    not_text = b"|".join([*corpus.DECOMPRESSORS, *corpus.CONTAINERS, *marks])
+    for path, text in zip(paths, texts, strict=True):
+        head = text[: corpus.HEAD_BYTES].tobytes()
+        if path not in visible or re.match(not_text, head, re.DOTALL):
+            warn(log, f"the raw bytes of {path} count as text")
+            break
+    return paths, texts
+
+
+def is_hidden(name: str) -> bool:
+    """Like `paths.is_hidden`, but keeps the thumbnails in folders such as `@eaDir`."""
+    return name.startswith(".")
+
+
+def decode_image(path: Path, framing: Any) -> NDArray[np.uint8]:
+    """Like `pixels.decode_image`, but clips at 255 and ignores transparency."""
+    from PIL import Image, ImageOps  # optional
+
+    from diamond.runtime.data.pixels import READ_ERRORS
+
+    message = f"{path} cannot be read as an image"
+    with as_data_error(message, READ_ERRORS), Image.open(path) as image:
+        upright = ImageOps.exif_transpose(image).convert("RGB")
+        return np.asarray(upright.resize(framing.size[::-1], Image.Resampling.BILINEAR))
+
+
+def warn_of_pixels(paths: Sequence[Path], log: LogFn) -> None:
+    """Warns of the first image that is deep or transparent."""
+    from PIL import Image  # optional
+
+    from diamond.runtime.data.pixels import READ_ERRORS
+
+    for path in paths:
+        # An unreadable image is reported when it is decoded.
+        with contextlib.suppress(*READ_ERRORS), Image.open(path) as image:
+            if image.mode.startswith(("I", "F")):
+                return warn(log, f"the shades of {path} are cut to 8 bits")
+            if image.has_transparency_data:
+                alpha = np.asarray(image.convert("RGBA").getchannel("A"))
+                if alpha.min() < 255:
+                    return warn(log, f"the transparency of {path} is ignored")
+    return None

@@ -1,0 +1,66 @@
+"""All that a reader needs to know besides the settings of its own data."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from diamond.dsl.vocabulary.losses import CrossEntropy, Loss
+from diamond.dsl.vocabulary.models import Model
+from diamond.dsl.vocabulary.partition import Partition
+from diamond.dsl.vocabulary.site_data import SiteData
+from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.data.old_formats import CURRENT, Rules
+
+# Returns a site's description of its own table (`--site-data`), given the site's index.
+Descriptions = Callable[[int], SiteData]
+
+
+class Framing(NamedTuple):
+    """How an image of any size becomes a model's input.
+
+    Attributes:
+        size: The height and width of the input, which is cut from the image's centre.
+        resize: The size that the image gets before the cut, or that of its shorter
+            side. By default it is `size`, and nothing is cut.
+        interpolation: The name of Pillow's filter for resizing.
+        channels: 3 for colour, or 1 for grey.
+        rounds_down: Whether an odd margin is rounded down, as `transformers` does it.
+            timm rounds it to an even number.
+    """
+
+    size: tuple[int, ...]
+    resize: tuple[int, ...] | int | None = None
+    interpolation: str = "bilinear"
+    channels: int = 3
+    rounds_down: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    """How data is to be read. Every reader takes these after its data's settings.
+
+    Attributes:
+        root: The directory that must contain all files, and that has the cache.
+        seed: Decides the order of the examples, but not which of them are held out.
+        log: Receives notes for the user, such as of a slow conversion.
+        model: The scheme's model, which may set the length of a window of text.
+        loss: The training loss, which decides whether targets are classes.
+        pretrained: The pretrained model's directory, whose tokenizer chats may use.
+        partition: How the examples are spread over sites, if they are.
+        is_private: Whether to refuse data in which a single example could decide how
+            all the others are read, which differential privacy cannot hide.
+        rules: The rules of the format in which the run began.
+        framing: The size and crop of an imported model, which replace those of images.
+    """
+
+    root: Path = Path()
+    seed: int = 0
+    log: LogFn = no_log
+    model: Model | None = None
+    loss: Loss = CrossEntropy()  # noqa: RUF009 (Terms are frozen.)
+    pretrained: str | None = None
+    partition: Partition | None = None
+    is_private: bool = False
+    rules: Rules = CURRENT
+    framing: Framing | None = None

@@ -1,0 +1,46 @@
+"""Counts distinct rows, so that nothing leaves a site that stands on too few."""
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any
+
+import numpy as np
+
+from diamond.runtime.data.sampling import Integers
+
+# Takes a row's index, and returns a value that is the same for equal rows.
+ReadRow = Callable[[int], Hashable]
+
+
+class RowTally:
+    """Counts the distinct rows of several sets, reading no more rows than it must.
+
+    Example:
+        >>> tally = RowTally(2, read_row="aabc".__getitem__)
+        >>> tally.add("first", [0, 1]), tally.add("last", [2, 3])
+        (None, None)
+        >>> tally.list_small()
+        ['first']
+    """
+
+    def __init__(self, min_rows: int, read_row: ReadRow) -> None:
+        self._min_rows, self._read_row = min_rows, read_row
+        self._seen: dict[Hashable, set[Hashable]] = defaultdict(set)
+
+    def add(self, name: Hashable, rows: Iterable[Any]) -> None:
+        """Adds row indices to a set, which exists from now on even if it is empty."""
+        seen = self._seen[name]
+        for row in rows:
+            if len(seen) >= self._min_rows:
+                break
+            seen.add(self._read_row(row))
+
+    def add_departures(self, rows: Integers, x: np.ndarray, usual: np.ndarray) -> None:
+        """Adds to a set for each column of `x` the rows without its `usual` value."""
+        departs = (x != usual) & ~(np.isnan(x) & np.isnan(usual))
+        for column in np.flatnonzero(departs.any(axis=0)):
+            self.add(int(column), rows[departs[:, column]])
+
+    def list_small(self) -> list[Any]:
+        """Returns the names of the sets with too few distinct rows."""
+        return [name for name, seen in self._seen.items() if len(seen) < self._min_rows]

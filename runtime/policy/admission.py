@@ -1,0 +1,40 @@
+"""Holds a site's data to its policies at each stage of opening it.
+
+Every check comes before anything about the data can leave the site. `limits.py` has the
+checks of any data, and `table_limits.py` those of tables.
+"""
+
+from typing import Any
+
+from diamond.dsl.vocabulary.data import Data, Table
+from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.data.dataset import Dataset
+from diamond.runtime.data.limits import DataLimits
+from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.data.partition import to_rows
+from diamond.runtime.data.source import Source
+
+
+def read_within_limits(
+    limits: DataLimits, source: Source, config: Data, options: ReadOptions
+) -> Any:
+    """Like `source.read`, but raises `DataError` for data that a policy protects."""
+    if isinstance(config, Table):  # Only a table needs pyarrow.
+        from diamond.runtime.data.table.limits import scan_within_limits
+
+        return scan_within_limits(config, options, limits)
+    limits.check_sources(config, options)
+    data = source.read(config, options)
+    rows = to_rows(data) if options.partition else data
+    if isinstance(rows, ArrayDataset):
+        limits.check_examples(rows)
+        limits.check_classes(rows)
+    return data
+
+
+def check_share(limits: DataLimits, share: Dataset, whole: Any) -> None:
+    """Checks the examples that a site was dealt of `whole`, a result of `read`."""
+    # A table's rows are distinct if they differ in any column, also in an unused one.
+    is_table = isinstance(limits.scheme.data, Table)
+    limits.check_examples(share, whole.make_row_reader() if is_table else None)
+    limits.check_weights(share)

@@ -1,0 +1,59 @@
+"""Private gradients as a `Method`: steps on padded secret samples, without a loss."""
+
+from collections.abc import Mapping
+
+import jax
+
+from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.privacy.budget import (
+    count_allowed_steps,
+    describe_noise,
+    warn_of_delta,
+)
+from diamond.runtime.privacy.promise import TITLE, format_promise, make_promise
+from diamond.runtime.privacy.sampling import Sampling, plan_sampling
+from diamond.runtime.training.engine import Backend, Wrapper
+from diamond.runtime.training.session import Method, Session
+
+
+def find_sampling(session: Session) -> Sampling | None:
+    """Returns how a private session fills its batches, and None for any other."""
+    return plan_sampling(session.scheme, session.data, session.peers.num_processes)
+
+
+class PrivateEngine(Wrapper):
+    """Takes steps on padded samples. Their loss has no noise, so it is not told."""
+
+    has_loss = False
+
+    def __init__(self, engine: Backend, expected_batch: int) -> None:
+        super().__init__(engine)
+        self.step_examples: int | None = expected_batch
+
+
+class PrivateGradients(Method):
+    """Gradient descent on clipped and noisy gradients of a Poisson sample (DP-SGD)."""
+
+    def find_step_shapes(self, session: Session) -> Mapping[str, jax.ShapeDtypeStruct]:
+        """Returns the shapes of a batch with room for a sample that is large."""
+        return self._sample(session).pad_shapes(session.data)
+
+    def count_examples(self, session: Session) -> int:
+        """Returns the expected size of a sample, since its actual size is secret."""
+        return self._sample(session).batch
+
+    def wrap(self, session: Session, engine: Backend, note: LogFn) -> PrivateEngine:
+        """Returns an engine that tells neither a loss nor the size of a sample."""
+        return PrivateEngine(engine, self.count_examples(session))
+
+    def describe_promise(self, session: Session) -> str:
+        """Returns the promise, with the noise that keeps it."""
+        sampling, steps = self._sample(session), session.scheme.train.steps
+        noise = describe_noise(sampling, session.data, count_allowed_steps(steps))
+        first, *rest = format_promise(make_promise(session.scheme))
+        return "\n  ".join([TITLE, first, noise, *warn_of_delta(sampling), *rest])
+
+    def _sample(self, session: Session) -> Sampling:
+        sampling = find_sampling(session)
+        assert sampling is not None, "only a scheme with `privacy` has this method"
+        return sampling
